@@ -450,8 +450,8 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	opens := []string{"Open", "Openat", "OpenFile", "OpenRoot", "OpenInRoot", "DirFS", "ReadFile", "ReadDir", "Create", "WriteFile"}
 	// These are exempt because they open only the worker's own files.
 	exempt := []string{
-		"roots/", "sandboxdir/", "server/", "temp/", "remoteparquet/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
-		"processors/command/box/group.go", "processors/command/process_linux.go", "source/table_copy.go", "agent/tables.go", "agent/usage.go",
+		"roots/", "sandboxdir/", "server/", "temp/", "remoteparquet/", "agent/stream.go", "agent/store_privacy.go", "processors/function/sorted/run.go",
+		"processors/command/box/group.go", "processors/command/process_linux.go", "source/table_copy.go", "agent/side_tables.go", "agent/usage.go",
 		"processors/command/each.go", "processors/command/each_input.go", "processors/command/process_terminate_linux.go", "processors/command/warm_pool.go",
 		"processors/command/process_guard_linux.go", "processors/command/box/etc.go",
 		"processors/sql/planner.go", "processors/python/environment_files.go", "network/access.go",

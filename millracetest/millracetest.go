@@ -92,9 +92,9 @@ func (c *Cluster) start(config Config, functions []worker.Function) error {
 		Logger: cmp.Or(config.Logger, slog.New(slog.DiscardHandler)),
 		// Make the worker of `millrace run`, which allows everything, behave as that of worker.Run.
 		Adjust: func(w *agent.Config) {
-			w.SingleUser = false
-			w.Roots = c.roots
-			w.Network = &network.Rules{}
+			w.IsSingleUser = false
+			w.DataRoots = c.roots
+			w.NetworkRules = &network.Rules{}
 			w.NoSQL = !config.SQL
 			w.AllowCommands = command.Allowed(config.AllowCommands).WithShells()
 		},

@@ -42,7 +42,7 @@ func ExampleKeyed() {
 		return nil
 	}, func(a, b int64) int64 { return a + b })
 
-	run(words, "source: {records: [the mill race, the mill]}", "sink: {format: json}")
+	runAndPrint(words, "source: {records: [the mill race, the mill]}", "sink: {format: json}")
 	// Output:
 	// {"key":"mill","value":2}
 	// {"key":"race","value":1}
@@ -67,7 +67,7 @@ func ExampleMap() {
 		return nil
 	})
 
-	run(taxes, "source: {files: [testdata/sales.jsonl]}", "sink: {format: json}")
+	runAndPrint(taxes, "source: {files: [testdata/sales.jsonl]}", "sink: {format: json}")
 	// Output:
 	// {"item":"wheel","tax":18000}
 	// {"item":"stone","tax":5000}
@@ -84,7 +84,7 @@ func ExampleBadRecord() {
 		return nil
 	})
 
-	run(domains, "source: {records: [ann@example.com, bob, cy@example.org]}", "limits: {max_bad: 1}")
+	runAndPrint(domains, "source: {records: [ann@example.com, bob, cy@example.org]}", "limits: {max_bad: 1}")
 	// Output:
 	// example.com
 	// example.org
@@ -103,7 +103,7 @@ func ExampleBatch() {
 		return ctx.Err()
 	})
 
-	run(join, "source: {records: [a, b, c, d, e]}", "batch: {records: 2}")
+	runAndPrint(join, "source: {records: [a, b, c, d, e]}", "batch: {records: 2}")
 	// Output:
 	// a,b
 	// c,d
@@ -131,7 +131,7 @@ func ExampleTable() {
 		return nil
 	})
 
-	run(prices, "source: {records: [stone, sack]}", "tables: {sales: testdata/sales.jsonl}")
+	runAndPrint(prices, "source: {records: [stone, sack]}", "tables: {sales: testdata/sales.jsonl}")
 	// Output:
 	// stone costs 25000
 	// sack costs 300

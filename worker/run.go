@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/worker/server"
 )
 
-// defaultMemory is the default of Config.MemoryBytes. It is modest, because the rest of the program needs memory too.
-const defaultMemory = 512 << 20
+// defaultMemoryBytes is the default of Config.MemoryBytes. It is modest, because the rest of the program needs memory too.
+const defaultMemoryBytes = 512 << 20
 
 // Config configures [Run]. You must set Token or Join. Error messages refer to each field by the equivalent
 // `millrace worker` flag, which is shown here in parentheses.
@@ -56,7 +56,7 @@ type Config struct {
 // Run hosts a worker in this process. The worker joins a cluster, and runs the batches of the jobs that call its
 // functions. It keeps looking for a coordinator while none answers.
 //
-// When ctx ends, the worker drains: it takes no new batch, waits up to Config.DrainWithin for the running batches,
+// When ctx ends, the worker drains: it takes no new batch, waits up to Config.DrainGracePeriod for the running batches,
 // and cancels the rest, which other workers then run. An operator can drain it too, with `millrace workers drain`.
 // Run returns nil after a drain, when all functions have returned, and the worker's ports and temporary files are
 // gone. It returns an error if the worker can't start, or if the cluster refuses it.
@@ -72,26 +72,26 @@ func Run(ctx context.Context, config Config, functions ...Function) error {
 	if err != nil {
 		return fmt.Errorf("the worker's functions: %w", err)
 	}
-	reserved, err := server.Reserve(ctx, server.Config{
+	reservation, err := server.Reserve(ctx, server.Config{
 		Token: config.Token, Join: config.Join,
 		DataRoots: config.DataRoots, NoSQL: !config.SQL, AllowCommands: config.AllowCommands, AllowConnect: config.AllowConnect,
-		Slots: config.Slots, MemoryBytes: cmp.Or(config.MemoryBytes, defaultMemory), DrainWithin: config.DrainWithin, Logger: config.Logger,
+		Slots: config.Slots, MemoryBytes: cmp.Or(config.MemoryBytes, defaultMemoryBytes), DrainWithin: config.DrainWithin, Logger: config.Logger,
 		Functions: registry, TempDir: os.TempDir(), OpenStore: open.Store, Programs: box.Config{NoGroups: true},
 	})
 	if err != nil {
-		return startError(ctx, err)
+		return wrapStartError(ctx, err)
 	}
-	defer reserved.Release()
-	worker, err := server.New(ctx, reserved.Config)
+	defer reservation.Release()
+	worker, err := server.New(ctx, reservation.Config)
 	if err != nil {
-		return startError(ctx, err)
+		return wrapStartError(ctx, err)
 	}
 	defer context.AfterFunc(ctx, func() { worker.Drain(0) })()
 	return worker.Run(context.WithoutCancel(ctx))
 }
 
-// startError returns Run's result for a worker that has not started.
-func startError(ctx context.Context, err error) error {
+// wrapStartError returns Run's result for a worker that has not started.
+func wrapStartError(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return nil
 	}

@@ -33,78 +33,78 @@ import (
 
 // Agent is a worker. Its state changes only inside functions that are passed to the method post.
 type Agent struct {
-	config  Config
-	log     *slog.Logger
-	machine *session.Machine // nil before Run
-	started time.Time        // time 0 of the session machine
+	config         Config
+	log            *slog.Logger
+	sessionMachine *session.Machine // nil before Run
+	startedAt      time.Time        // time 0 of the session machine
 
-	mu      sync.Mutex         // held by post
-	early   []func()           // the functions that were posted before Run
-	ctx     context.Context    // is cancelled when Run ends; nil before Run
-	leave   context.CancelFunc // ends ctx
-	wake    *time.Timer
-	workers sync.WaitGroup // the goroutines that close waits for
-	fault   error          // why the worker gave up; nil if it left after a drain
+	mu              sync.Mutex         // held by post
+	postedBeforeRun []func()           // the functions that were posted before Run
+	ctx             context.Context    // is cancelled when Run ends; nil before Run
+	cancelRun       context.CancelFunc // ends ctx
+	wakeTimer       *time.Timer
+	goroutines      sync.WaitGroup // the goroutines that close waits for
+	exitErr         error          // why the worker gave up; nil if it left after a drain
 
-	draining     context.Context // ends when a drain begins
-	noteDraining context.CancelFunc
-	// signalled ends when Drain is called. Unlike draining, it doesn't end when the coordinator orders a drain.
-	signalled  context.Context
-	noteSignal context.CancelFunc
+	drainCtx     context.Context // ends when a drain begins
+	markDraining context.CancelFunc
+	// drainSignalCtx ends when Drain is called. Unlike draining, it doesn't end when the coordinator orders a drain.
+	drainSignalCtx     context.Context
+	markDrainSignalled context.CancelFunc
 	// interrupted is Config.Interrupted or its default; nil before Run.
 	interrupted <-chan struct{}
 
-	temp          *temp.Folder
-	access        *access // nil if Config.StoreURL is set
-	store         store.Store
-	shuffleServer *shuffle.Server
-	runner        *attempt.Runner
-	engine        *sql.Engine
-	derived       derive.Memo // recently planned queries
-	box           *box.Box    // the sandbox for programs; nil if they run as the worker's user
+	tempFolder     *temp.Folder
+	storeRouter    *storeRouter // nil if Config.StoreURL is set
+	store          store.Store
+	shuffleServer  *shuffle.Server
+	runner         *attempt.Runner
+	sqlEngine      *sql.Engine
+	queryPlanCache derive.Memo // recently planned queries
+	sandbox        *box.Box    // the sandbox for programs; nil if they run as the worker's user
 
-	processes *processPool
-	pythons   map[string]python.Environment // by name
+	processPool      *processPool
+	pythonEnvsByName map[string]python.Environment // by name
 
-	link     *link                // nil before the first connection
-	logName  []byte               // the log of the last attached session; nil before the first
-	lost     lost                 // why the last session ended
-	known    map[uint64]*knownJob // the jobs that the coordinator has sent, by job number
-	running  map[session.Fence]*running
-	slots    chan *running // passes attempts to the goroutines that run them
-	cleanups []*cleanup    // the unfinished cleanups of jobs that have ended or stopped
+	link            *sessionLink         // nil before the first connection
+	attachedLogName []byte               // the log of the last attached session; nil before the first
+	lastDisconnect  disconnectInfo       // why the last session ended
+	jobsByNumber    map[uint64]*jobState // the jobs that the coordinator has sent, by job number
+	attemptsByFence map[session.Fence]*activeAttempt
+	slotQueue       chan *activeAttempt // passes attempts to the goroutines that run them
+	pendingCleanups []*jobCleanup       // the unfinished cleanups of jobs that have ended or stopped
 
-	usage    usage
-	busy     atomic.Int64 // the number of slots that are running an attempt
-	failures failureLog
-	private  privateStore
-	// verified maps each job number to a list of verifiedContext, with the latest first.
-	verified sync.Map
+	resourceUsage     resourceUsage
+	busySlotCount     atomic.Int64 // the number of slots that are running an attempt
+	failureLog        failureLog
+	privateStoreCheck privateStoreCheck
+	// verifiedContextsByJob maps each job number to a list of verifiedContext, with the latest first.
+	verifiedContextsByJob sync.Map
 }
 
-// running is an attempt in progress.
-type running struct {
-	lease  *workpb.Lease
-	job    *workpb.JobContext
-	live   attempt.Live
-	ctx    context.Context
-	cancel context.CancelCauseFunc
-	after  []*cleanup // cleanups that the attempt waits for
+// activeAttempt is an attempt in progress.
+type activeAttempt struct {
+	lease            *workpb.Lease
+	job              *workpb.JobContext
+	progress         attempt.ProgressTracker
+	ctx              context.Context
+	cancel           context.CancelCauseFunc
+	blockingCleanups []*jobCleanup // cleanups that the attempt waits for
 
-	// watched is ctx with the lease's timeout added. It is set only while the runner runs the attempt.
-	watched atomic.Pointer[context.Context]
-	stopBy  time.Time // once the attempt is cancelled, its deadline for returning; see findStuck
+	// runnerCtx is ctx with the lease's timeout added. It is set only while the runner runs the attempt.
+	runnerCtx    atomic.Pointer[context.Context]
+	stopDeadline time.Time // once the attempt is cancelled, its deadline for returning; see pollForStuckAttempt
 
-	// executors is used if the attempt runs a stream's driver. It passes the driver the connections from executors
-	// on this worker. driverOf creates the channel.
-	executors chan io.ReadWriteCloser
+	// executorConns is used if the attempt runs a stream's driver. It passes the driver the connections from executors
+	// on this worker. prepareLocalDriver creates the channel.
+	executorConns chan io.ReadWriteCloser
 }
 
 // New makes a worker and its temporary folder, and removes the folders of crashed workers. Nothing
 // runs yet.
 func New(config Config) (*Agent, error) {
 	config = config.withDefaults()
-	err := config.Check()
+	err := config.Validate()
 	if config.Dial == nil {
 		err = errors.Join(err, errors.New("a worker needs a connection to its coordinator"))
 	}
@@ -115,43 +115,43 @@ func New(config Config) (*Agent, error) {
 	if err != nil {
 		return nil, err
 	}
-	if config.Cluster == nil {
-		config.Cluster = anyCluster{}
+	if config.AttachPolicy == nil {
+		config.AttachPolicy = attachToAnyPolicy{}
 	}
 	a := &Agent{
 		config: config, log: config.Logger.With("worker", config.Name),
-		temp: folder, store: config.Store, known: map[uint64]*knownJob{},
-		running: map[session.Fence]*running{}, slots: make(chan *running, config.Slots),
+		tempFolder: folder, store: config.Store, jobsByNumber: map[uint64]*jobState{},
+		attemptsByFence: map[session.Fence]*activeAttempt{}, slotQueue: make(chan *activeAttempt, config.Slots),
 	}
-	a.draining, a.noteDraining = context.WithCancel(context.Background())
-	a.signalled, a.noteSignal = context.WithCancel(context.Background())
+	a.drainCtx, a.markDraining = context.WithCancel(context.Background())
+	a.drainSignalCtx, a.markDrainSignalled = context.WithCancel(context.Background())
 	if a.store == nil {
-		a.access = a.newAccess()
-		a.store = a.access
+		a.storeRouter = a.newStoreRouter()
+		a.store = a.storeRouter
 	}
 	if err := a.openSandbox(); err != nil {
 		return nil, errors.Join(err, folder.Close())
 	}
 	a.shuffleServer = a.newShuffleServer()
-	a.makeRunner()
-	a.runner.Permit = a.permit
+	a.initRunner()
+	a.runner.AwaitRatePermit = a.awaitRatePermit
 	return a, nil
 }
 
 // Drain asks the worker to leave, in response to a signal. Waiting batches go back to the coordinator. Running
 // batches may continue for the given time; 0 means the default. If a running batch's program fails meanwhile, that
 // batch goes back too.
-func (a *Agent) Drain(within time.Duration) {
+func (a *Agent) Drain(gracePeriod time.Duration) {
 	a.log.Info("worker drains")
-	a.post(func() { a.step(session.DrainAsked{Within: within}) })
-	a.noteSignal()
+	a.runLocked(func() { a.stepSession(session.DrainRequested{GracePeriod: gracePeriod}) })
+	a.markDrainSignalled()
 }
 
 // BusySlots returns how many slots are running an attempt.
-func (a *Agent) BusySlots() int64 { return a.busy.Load() }
+func (a *Agent) BusySlots() int64 { return a.busySlotCount.Load() }
 
 // TempBytes returns the size of the worker's temporary files.
-func (a *Agent) TempBytes() int64 { return a.temp.Bytes() }
+func (a *Agent) TempBytes() int64 { return a.tempFolder.Bytes() }
 
 // Run works until the worker has drained, the coordinator has refused it permanently, or ctx ends. It returns when
 // everything it started has ended and its temporary files are gone.
@@ -159,122 +159,122 @@ func (a *Agent) Run(parent context.Context) error {
 	if a.config.Supervisor != nil {
 		stop := make(chan struct{})
 		var watcher sync.WaitGroup
-		watcher.Go(func() { a.watchAttempts(stop) })
+		watcher.Go(func() { a.watchForStuckAttempts(stop) })
 		defer watcher.Wait()
 		// Stop the watcher only after a.close, which may wait for a stuck attempt.
 		defer close(stop)
 	}
 	for range a.config.Slots {
-		go a.runSlot()
+		go a.runSlotLoop()
 	}
 	a.mu.Lock()
-	a.started = awake.Now()
-	a.machine = session.New(a.config.session(a.started))
+	a.startedAt = awake.Now()
+	a.sessionMachine = session.New(a.config.sessionConfig(a.startedAt))
 	a.interrupted = cmp.Or(a.config.Interrupted, parent.Done())
-	a.ctx, a.leave = context.WithCancel(parent)
-	a.wake = time.AfterFunc(0, func() { a.post(a.tick) })
-	defer a.wake.Stop()
-	a.workers.Go(a.migrateAtDrain)
-	a.workers.Go(func() { a.box.RefreshEtc(a.ctx) })
-	for _, do := range a.early {
-		do()
+	a.ctx, a.cancelRun = context.WithCancel(parent)
+	a.wakeTimer = time.AfterFunc(0, func() { a.runLocked(a.tickSession) })
+	defer a.wakeTimer.Stop()
+	a.goroutines.Go(a.migrateOutputsBeforeExit)
+	a.goroutines.Go(func() { a.sandbox.RefreshEtc(a.ctx) })
+	for _, fn := range a.postedBeforeRun {
+		fn()
 	}
 	a.mu.Unlock()
 	<-a.ctx.Done()
 	a.mu.Lock() // taking the lock waits for a post that is still running
-	fault := a.fault
+	exitErr := a.exitErr
 	a.mu.Unlock()
-	return errors.Join(parent.Err(), fault, a.close())
+	return errors.Join(parent.Err(), exitErr, a.shutDown())
 }
 
-// close waits for the running attempts, and shuts the agent down. The attempts are already cancelled, because
+// shutDown waits for the running attempts, and shuts the agent down. The attempts are already cancelled, because
 // a.ctx has ended.
-func (a *Agent) close() error {
+func (a *Agent) shutDown() error {
 	// Close the logs first, while the store is still connected.
-	a.runner.Logs.Close()
-	a.disconnect()
-	close(a.slots)
+	a.runner.JobLogs.Close()
+	a.closeLink()
+	close(a.slotQueue)
 	// End the processes of all jobs now, so that the waits below overlap.
-	a.processes.EndIdle()
-	a.workers.Wait()
+	a.processPool.EndIdleProcesses()
+	a.goroutines.Wait()
 	a.cleanUpAtExit()
 	a.shuffleServer.Close()
 	err := a.runner.Close()
-	a.processes.Close()
-	return errors.Join(err, a.engine.Close(), a.access.Close(), a.temp.Close())
+	a.processPool.Close()
+	return errors.Join(err, a.sqlEngine.Close(), a.storeRouter.Close(), a.tempFolder.Close())
 }
 
-// post calls the function do under the agent's mutex, and then sends the messages that the function has queued.
+// runLocked calls the function do under the agent's mutex, and then sends the messages that the function has queued.
 // Before Run, post saves the function for later. After the agent has closed, post drops it. The function runs on
 // the caller's goroutine, so that a slot can start its next lease without waking another goroutine.
-func (a *Agent) post(do func()) {
+func (a *Agent) runLocked(fn func()) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.ctx == nil {
-		a.early = append(a.early, do)
+		a.postedBeforeRun = append(a.postedBeforeRun, fn)
 	} else if a.ctx.Err() == nil {
-		do()
+		fn()
 		a.link.flush()
 	}
 }
 
-// step passes an event to the session machine, and carries out the effects that the machine returns.
-func (a *Agent) step(e session.Event) {
-	now := session.Time(awake.Since(a.started))
-	for _, effect := range a.machine.Step(now, rand.Uint64(), e) {
-		a.do(effect)
+// stepSession passes an event to the session machine, and carries out the effects that the machine returns.
+func (a *Agent) stepSession(e session.Event) {
+	now := session.Time(awake.Since(a.startedAt))
+	for _, order := range a.sessionMachine.Step(now, rand.Uint64(), e) {
+		a.executeOrder(order)
 	}
-	if a.access != nil && !a.machine.Attached() {
-		a.access.data.Detach()
+	if a.storeRouter != nil && !a.sessionMachine.IsAttached() {
+		a.storeRouter.dataLink.Detach()
 	}
-	if a.machine.Draining() {
-		a.noteDraining()
+	if a.sessionMachine.IsDraining() {
+		a.markDraining()
 	}
 }
 
-func (a *Agent) do(effect session.Effect) {
-	switch e := effect.(type) {
-	case session.Connect:
-		a.connect(e.Session)
-	case session.Send:
-		a.send(e.Message)
+func (a *Agent) executeOrder(order session.Order) {
+	switch e := order.(type) {
+	case session.OpenLink:
+		a.openLink(e.Session)
+	case session.SendMessage:
+		a.queueMessage(e.Message)
 	case session.SendHeartbeat:
-		a.heartbeat(e)
-	case session.Start:
-		a.start(e.Lease)
-	case session.Kill:
-		a.kill(e)
-	case session.Discard:
-		a.discard(e.Outcome)
-	case session.Leave:
-		a.explainLeaving(e.Why)
-		a.leave()
-	case session.GiveUp:
-		a.fault = a.lost.err
-		a.leave()
-	case session.WakeAt:
-		a.wake.Reset(max(0, e.At.Sub(session.Time(awake.Since(a.started)))))
+		a.queueHeartbeat(e)
+	case session.StartLease:
+		a.startAttempt(e.Lease)
+	case session.KillLease:
+		a.cancelAttempt(e)
+	case session.DiscardOutput:
+		a.discardRefusedOutputs(e.Outcome)
+	case session.ExitAfterDrain:
+		a.recordExitReason(e.Reason)
+		a.cancelRun()
+	case session.ExitAfterRefusal:
+		a.exitErr = a.lastDisconnect.err
+		a.cancelRun()
+	case session.ScheduleWake:
+		a.wakeTimer.Reset(max(0, e.At.Sub(session.Time(awake.Since(a.startedAt)))))
 	default:
 		panic(fmt.Sprintf("agent: unknown effect %T", e))
 	}
 }
 
-// ErrNoCoordinator means that no coordinator has accepted the worker within Config.IdleExit of its start. Run's
+// ErrNoCoordinator means that no coordinator has accepted the worker within Config.IdleTimeout of its start. Run's
 // error wraps it.
 var ErrNoCoordinator = errors.New("no coordinator accepted the worker")
 
-// explainLeaving logs why the worker leaves. If the worker has never attached to a coordinator, it sets the error
+// recordExitReason logs why the worker leaves. If the worker has never attached to a coordinator, it sets the error
 // for Run to return instead.
-func (a *Agent) explainLeaving(why session.Reason) {
-	switch why {
-	case session.Asked:
-	case session.NeverAttached:
+func (a *Agent) recordExitReason(reason session.ExitReason) {
+	switch reason {
+	case session.ExitRequested:
+	case session.ExitNeverAttached:
 		last := "no answer"
-		if a.lost.err != nil {
-			last = a.lost.err.Message
+		if a.lastDisconnect.err != nil {
+			last = a.lastDisconnect.err.Message
 		}
-		a.fault = fmt.Errorf("%w within %v (%s)", ErrNoCoordinator, a.config.IdleExit, last)
+		a.exitErr = fmt.Errorf("%w within %v (%s)", ErrNoCoordinator, a.config.IdleTimeout, last)
 	default:
-		a.log.Info("worker leaves: "+string(why), "unacknowledged", a.machine.Unacknowledged())
+		a.log.Info("worker leaves: "+string(reason), "unacknowledged", a.sessionMachine.UnackedOutcomeCount())
 	}
 }

@@ -26,34 +26,34 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// boss is a fake coordinator that the test controls.
-type boss struct {
+// fakeCoordinator is a fake coordinator that the test controls.
+type fakeCoordinator struct {
 	workpb.UnimplementedWorkerServiceServer
-	store    *witness
-	listener *bufconn.Listener
-	heard    chan *workpb.SessionRequest // the messages from all sessions
-	says     chan *workpb.SessionResponse
-	ends     chan error  // sending an error here ends the current session
-	asked    chan string // the addresses that the worker has dialled, for both sessions and outputs
+	store           *deletionReportingStore
+	listener        *bufconn.Listener
+	requests        chan *workpb.SessionRequest // the messages from all sessions
+	responses       chan *workpb.SessionResponse
+	endSession      chan error  // sending an error here ends the current session
+	dialedAddresses chan string // the addresses that the worker has dialled, for both sessions and outputs
 }
 
-// witness is a store that reports its deletions.
-type witness struct {
+// deletionReportingStore is a store that reports its deletions.
+type deletionReportingStore struct {
 	*store.Memory
 	deleted chan string
 }
 
-func (w *witness) Delete(ctx context.Context, name string) error {
+func (w *deletionReportingStore) Delete(ctx context.Context, name string) error {
 	if !strings.HasPrefix(name, "store/probe") {
 		w.deleted <- name
 	}
 	return w.Memory.Delete(ctx, name)
 }
 
-func newBoss(t *testing.T) *boss {
-	b := &boss{
-		store: &witness{store.NewMemory(), make(chan string, 64)}, listener: bufconn.Listen(1 << 20), heard: make(chan *workpb.SessionRequest, 64),
-		says: make(chan *workpb.SessionResponse), ends: make(chan error), asked: make(chan string, 64),
+func newFakeCoordinator(t *testing.T) *fakeCoordinator {
+	b := &fakeCoordinator{
+		store: &deletionReportingStore{store.NewMemory(), make(chan string, 64)}, listener: bufconn.Listen(1 << 20), requests: make(chan *workpb.SessionRequest, 64),
+		responses: make(chan *workpb.SessionResponse), endSession: make(chan error), dialedAddresses: make(chan string, 64),
 	}
 	server := grpc.NewServer()
 	workpb.RegisterWorkerServiceServer(server, b)
@@ -64,15 +64,15 @@ func newBoss(t *testing.T) *boss {
 }
 
 // dial connects a worker.
-func (b *boss) dial(address string) (agent.Conn, error) {
-	b.asked <- address
+func (b *fakeCoordinator) dial(address string) (agent.Conn, error) {
+	b.dialedAddresses <- address
 	return grpc.NewClient("passthrough:///boss", grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return b.listener.DialContext(ctx) }))
 }
 
 // Session passes messages between the worker and the test, and answers heartbeats. It passes each outcome as a
 // separate message.
-func (b *boss) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, workpb.SessionResponse]) error {
+func (b *fakeCoordinator) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, workpb.SessionResponse]) error {
 	ctx, cancel := context.WithCancel(stream.Context())
 	defer cancel()
 	beats := make(chan uint64, 1000)
@@ -87,23 +87,23 @@ func (b *boss) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, wo
 				beats <- beat.GetSequence()
 			}
 			for n := len(request.GetOutcomes()); n > 1; n-- {
-				b.heard <- &workpb.SessionRequest{Outcomes: request.Outcomes[:1]}
+				b.requests <- &workpb.SessionRequest{Outcomes: request.Outcomes[:1]}
 				request.Outcomes = request.Outcomes[1:]
 			}
-			b.heard <- request
+			b.requests <- request
 		}
 	}()
 	for {
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
-		case err := <-b.ends:
+		case err := <-b.endSession:
 			return err
 		case beat := <-beats:
 			if err := stream.Send(&workpb.SessionResponse{Heartbeat: beat}); err != nil {
 				return err
 			}
-		case response := <-b.says:
+		case response := <-b.responses:
 			if err := stream.Send(response); err != nil {
 				return err
 			}
@@ -111,12 +111,12 @@ func (b *boss) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, wo
 	}
 }
 
-// hear waits for a message from the worker for which the function want returns true.
-func hear[T any](t *testing.T, b *boss, want func(*workpb.SessionRequest) (T, bool)) T {
+// awaitRequest waits for a message from the worker for which the function want returns true.
+func awaitRequest[T any](t *testing.T, b *fakeCoordinator, want func(*workpb.SessionRequest) (T, bool)) T {
 	t.Helper()
 	for {
 		select {
-		case request := <-b.heard:
+		case request := <-b.requests:
 			if found, ok := want(request); ok {
 				return found
 			}
@@ -126,41 +126,41 @@ func hear[T any](t *testing.T, b *boss, want func(*workpb.SessionRequest) (T, bo
 	}
 }
 
-func attach(r *workpb.SessionRequest) (*workpb.Attach, bool) {
+func matchAttach(r *workpb.SessionRequest) (*workpb.Attach, bool) {
 	return r.GetAttach(), r.GetAttach() != nil
 }
 
-func outcome(r *workpb.SessionRequest) (*workpb.Outcome, bool) {
+func matchOutcome(r *workpb.SessionRequest) (*workpb.Outcome, bool) {
 	if len(r.GetOutcomes()) == 0 {
 		return nil, false
 	}
 	return r.GetOutcomes()[0], true
 }
 
-func answer(keep ...*workpb.Fence) *workpb.SessionResponse {
+func attachedResponse(keep ...*workpb.Fence) *workpb.SessionResponse {
 	return &workpb.SessionResponse{Attached: &workpb.Attached{
 		Term: 1, Lease: durationpb.New(10 * time.Second), Heartbeat: durationpb.New(time.Second), Keep: keep,
 	}}
 }
 
-// hand is a running worker.
-type hand struct {
+// testWorker is a running worker.
+type testWorker struct {
 	*agent.Agent
-	folder string
-	cancel context.CancelFunc
-	ended  chan error
+	tempDir   string
+	cancel    context.CancelFunc
+	runResult chan error
 }
 
 // stop ends the worker at once.
-func (h *hand) stop() {
+func (h *testWorker) stop() {
 	h.cancel()
-	<-h.ended
+	<-h.runResult
 }
 
-// start runs a worker that connects to a fake coordinator.
-func start(t *testing.T, change ...func(*agent.Config)) (*boss, *hand) {
+// startWorker runs a worker that connects to a fake coordinator.
+func startWorker(t *testing.T, change ...func(*agent.Config)) (*fakeCoordinator, *testWorker) {
 	t.Helper()
-	b, folder := newBoss(t), t.TempDir()
+	b, folder := newFakeCoordinator(t), t.TempDir()
 	config := agent.Config{
 		Name: "w1", Slots: 2, MemoryBytes: 1 << 28, TempDir: folder, Dial: b.dial, AllowCommands: command.Allowed{command.Any},
 	}
@@ -172,13 +172,13 @@ func start(t *testing.T, change ...func(*agent.Config)) (*boss, *hand) {
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
-	h := &hand{Agent: a, folder: folder, cancel: cancel, ended: make(chan error, 1)}
-	go func() { h.ended <- a.Run(ctx) }()
+	h := &testWorker{Agent: a, tempDir: folder, cancel: cancel, runResult: make(chan error, 1)}
+	go func() { h.runResult <- a.Run(ctx) }()
 	return b, h
 }
 
-// work returns a grant for a batch that runs a program over inline records.
-func work(lease uint64, argv ...string) *workpb.SessionResponse {
+// commandGrant returns a grant for a batch that runs a program over inline records.
+func commandGrant(lease uint64, argv ...string) *workpb.SessionResponse {
 	var quoted []string
 	for _, arg := range argv {
 		quoted = append(quoted, "'"+strings.ReplaceAll(arg, "'", `'"'"'`)+"'")
@@ -206,38 +206,38 @@ func work(lease uint64, argv ...string) *workpb.SessionResponse {
 	}
 }
 
-func TestALeaseFromGrantToAcknowledgement(t *testing.T) {
-	b, h := start(t)
-	hello := hear(t, b, attach)
+func TestLease_RunsFromGrantToAcknowledgement(t *testing.T) {
+	b, h := startWorker(t)
+	hello := awaitRequest(t, b, matchAttach)
 	if hello.GetWorker() != "w1" || hello.GetSlots() != 2 || len(hello.GetProcessors()) == 0 {
 		t.Errorf("the worker introduces itself as %v", hello)
 	}
-	b.says <- answer()
-	grant := work(7, "tr", "a-z", "A-Z")
-	b.says <- grant
-	done := hear(t, b, outcome)
+	b.responses <- attachedResponse()
+	grant := commandGrant(7, "tr", "a-z", "A-Z")
+	b.responses <- grant
+	done := awaitRequest(t, b, matchOutcome)
 	if done.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE || done.GetFence().String() != grant.GetGrants()[0].GetFence().String() ||
 		done.GetRange().String() != grant.GetGrants()[0].GetRange().String() || done.GetKind() != pb.LeaseKind_LEASE_KIND_PROCESS ||
 		done.GetCounters().GetRecordsOut() != 2 || !strings.Contains(string(done.GetOutput().GetData()), "A\nB\n") {
 		t.Errorf("the outcome is %v", done)
 	}
-	b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: done.GetFence()}}}
+	b.responses <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: done.GetFence()}}}
 	h.stop()
-	if left, _ := os.ReadDir(h.folder); len(left) > 0 {
+	if left, _ := os.ReadDir(h.tempDir); len(left) > 0 {
 		t.Errorf("the worker left %v behind", left)
 	}
 }
 
-func TestAWorkerConfirmsThatAnEndedJobsLogIsStored(t *testing.T) {
+func TestJobCleanup_ConfirmsFlushedLog(t *testing.T) {
 	for script, want := range map[string]int{"cat": 0, "cat; echo last >&2": 1} {
-		b, h := start(t)
+		b, h := startWorker(t)
 		defer h.stop()
-		hear(t, b, attach)
-		b.says <- answer()
-		b.says <- work(1, "sh", "-c", script)
-		hear(t, b, outcome)
-		b.says <- &workpb.SessionResponse{EndedJobs: []uint64{1}}
-		hear(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, slices.Contains(r.GetFlushedLogs(), 1) })
+		awaitRequest(t, b, matchAttach)
+		b.responses <- attachedResponse()
+		b.responses <- commandGrant(1, "sh", "-c", script)
+		awaitRequest(t, b, matchOutcome)
+		b.responses <- &workpb.SessionResponse{EndedJobs: []uint64{1}}
+		awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, slices.Contains(r.GetFlushedLogs(), 1) })
 		pages := 0
 		for range b.store.List(t.Context(), output.LogPrefix(1), "") {
 			pages++
@@ -249,24 +249,24 @@ func TestAWorkerConfirmsThatAnEndedJobsLogIsStored(t *testing.T) {
 }
 
 // An unacknowledged outcome is sent again in a new session, and running leases continue, even under a new leader.
-func TestAnotherCoordinatorIsToldAll(t *testing.T) {
-	b, h := start(t)
+func TestSession_ReattachReportsLeasesAndOutcomes(t *testing.T) {
+	b, h := startWorker(t)
 	defer h.stop()
-	first := hear(t, b, attach)
-	b.says <- answer()
-	b.says <- work(3, "cat")
-	told := hear(t, b, outcome)
-	running := work(4, "sleep", "600")
-	b.says <- running
-	hear(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 })
-	for len(b.asked) > 0 {
-		<-b.asked
+	first := awaitRequest(t, b, matchAttach)
+	b.responses <- attachedResponse()
+	b.responses <- commandGrant(3, "cat")
+	told := awaitRequest(t, b, matchOutcome)
+	running := commandGrant(4, "sleep", "600")
+	b.responses <- running
+	awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 })
+	for len(b.dialedAddresses) > 0 {
+		<-b.dialedAddresses
 	}
 	elsewhere := rpc.Errorf(api.NotLeader, "another coordinator leads")
 	elsewhere.Leader = "leader:1"
-	b.ends <- elsewhere
-	again := hear(t, b, attach)
-	if asked := <-b.asked; asked != "leader:1" {
+	b.endSession <- elsewhere
+	again := awaitRequest(t, b, matchAttach)
+	if asked := <-b.dialedAddresses; asked != "leader:1" {
 		t.Errorf("it asks %q, and was told of leader:1", asked)
 	}
 	if again.GetSession() <= first.GetSession() || !slices.Equal(again.GetJobs(), []uint64{1}) {
@@ -275,106 +275,106 @@ func TestAnotherCoordinatorIsToldAll(t *testing.T) {
 	if held := again.GetLeases(); len(held) != 2 || !held[0].GetStarted() || !held[1].GetStarted() || held[0].GetRange().GetFrom() != 6 || held[0].GetSlots() != 1 {
 		t.Errorf("the inventory has %v", held)
 	}
-	b.says <- answer(running.GetGrants()[0].GetFence())
-	if repeated := hear(t, b, outcome); repeated.String() != told.String() {
+	b.responses <- attachedResponse(running.GetGrants()[0].GetFence())
+	if repeated := awaitRequest(t, b, matchOutcome); repeated.String() != told.String() {
 		t.Errorf("first it says %v, then %v", told, repeated)
 	}
-	b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: told.GetFence()}}, Revokes: []*workpb.Revoke{{Fence: running.GetGrants()[0].GetFence()}}}
-	if ended := hear(t, b, outcome); ended.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_CANCELLED {
+	b.responses <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: told.GetFence()}}, Revokes: []*workpb.Revoke{{Fence: running.GetGrants()[0].GetFence()}}}
+	if ended := awaitRequest(t, b, matchOutcome); ended.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_CANCELLED {
 		t.Errorf("a lease that continues, and is revoked, ends as %v", ended)
 	}
-	b.says <- &workpb.SessionResponse{EndedJobs: []uint64{1}}
-	b.ends <- rpc.Errorf(api.Unavailable, "the coordinator stops")
-	if last := hear(t, b, attach); len(last.GetJobs()) > 0 {
+	b.responses <- &workpb.SessionResponse{EndedJobs: []uint64{1}}
+	b.endSession <- rpc.Errorf(api.Unavailable, "the coordinator stops")
+	if last := awaitRequest(t, b, matchAttach); len(last.GetJobs()) > 0 {
 		t.Errorf("it caches data of the ended jobs %v", last.GetJobs())
 	}
 }
 
 // A worker leaves its leader as soon as it learns of a later term, because a frozen leader can't report that it
 // was deposed.
-func TestAWorkerFollowsTheLatestTerm(t *testing.T) {
-	b, h := start(t)
+func TestSession_ReconnectsOnLaterTerm(t *testing.T) {
+	b, h := startWorker(t)
 	defer h.stop()
-	first := hear(t, b, attach)
+	first := awaitRequest(t, b, matchAttach)
 	log := []byte("our log")
-	accepted := answer()
+	accepted := attachedResponse()
 	accepted.Attached.Log = log
-	b.says <- accepted
-	hear(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, r.GetCredit().GetAhead().AsDuration() > 0 })
-	h.Follow(log, 1)
-	h.Follow([]byte("another log"), 9)
-	if hear(t, b, func(r *workpb.SessionRequest) (bool, bool) {
+	b.responses <- accepted
+	awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, r.GetCredit().GetAhead().AsDuration() > 0 })
+	h.NotifyLeaderElected(log, 1)
+	h.NotifyLeaderElected([]byte("another log"), 9)
+	if awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) {
 		return r.Attach != nil, r.Attach != nil || r.Heartbeat != nil
 	}) {
 		t.Fatal("the worker has left its leader, although its log has no later term")
 	}
-	h.Follow(log, 2)
-	if second := hear(t, b, attach); second.GetSession() != first.GetSession()+1 {
+	h.NotifyLeaderElected(log, 2)
+	if second := awaitRequest(t, b, matchAttach); second.GetSession() != first.GetSession()+1 {
 		t.Errorf("session %d, then %d", first.GetSession(), second.GetSession())
 	}
 }
 
 // An incompatible worker exits with the coordinator's reason. After a temporary refusal, the worker tries again.
-func TestRefusals(t *testing.T) {
-	b, h := start(t)
-	hear(t, b, attach)
-	b.ends <- rpc.Errorf(api.Conflict, "another worker is called w1")
-	hear(t, b, attach)
-	b.ends <- rpc.Errorf(api.Full, "too many sessions")
-	hear(t, b, attach)
-	b.ends <- rpc.Errorf(api.Invalid, "upgrade the worker")
-	if err := <-h.ended; api.CodeOf(err) != api.Invalid || !strings.Contains(err.Error(), "upgrade the worker") {
+func TestSession_RetriesOnlyTemporaryRefusals(t *testing.T) {
+	b, h := startWorker(t)
+	awaitRequest(t, b, matchAttach)
+	b.endSession <- rpc.Errorf(api.Conflict, "another worker is called w1")
+	awaitRequest(t, b, matchAttach)
+	b.endSession <- rpc.Errorf(api.Full, "too many sessions")
+	awaitRequest(t, b, matchAttach)
+	b.endSession <- rpc.Errorf(api.Invalid, "upgrade the worker")
+	if err := <-h.runResult; api.CodeOf(err) != api.Invalid || !strings.Contains(err.Error(), "upgrade the worker") {
 		t.Errorf("Run = %v", err)
 	}
 }
 
 // A lease that exceeds its job's timeout ends, and so does its program.
-func TestALeaseHasItsTime(t *testing.T) {
-	b, h := start(t)
+func TestLease_TimeoutKillsProgram(t *testing.T) {
+	b, h := startWorker(t)
 	defer h.stop()
-	hear(t, b, attach)
-	b.says <- answer()
-	grant := work(4, "sleep", "600")
+	awaitRequest(t, b, matchAttach)
+	b.responses <- attachedResponse()
+	grant := commandGrant(4, "sleep", "600")
 	grant.Grants[0].Timeout = durationpb.New(time.Millisecond)
-	b.says <- grant
-	if ended := hear(t, b, outcome); ended.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME {
+	b.responses <- grant
+	if ended := awaitRequest(t, b, matchOutcome); ended.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME {
 		t.Errorf("the outcome is %v", ended)
 	}
 }
 
-func TestADrainedWorkerLeaves(t *testing.T) {
-	b, h := start(t)
-	hear(t, b, attach)
-	b.says <- answer()
+func TestShutdown_IdleWorkerExitsAfterDrain(t *testing.T) {
+	b, h := startWorker(t)
+	awaitRequest(t, b, matchAttach)
+	b.responses <- attachedResponse()
 	h.Drain(time.Minute)
-	hear(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, r.GetDrain() })
-	if err := <-h.ended; err != nil {
+	awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, r.GetDrain() })
+	if err := <-h.runResult; err != nil {
 		t.Errorf("Run = %v", err)
 	}
 }
 
 // The coordinator drains a worker, and sets the grace period.
-func TestADrainWithATime(t *testing.T) {
-	b, h := start(t, func(c *agent.Config) { c.Slots = 1 })
-	hear(t, b, attach)
-	b.says <- answer()
-	b.says <- work(1, "sleep", "600")
-	b.says <- work(2, "cat")
-	hear(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 })
-	b.says <- &workpb.SessionResponse{Drain: true, DrainWithin: durationpb.New(time.Millisecond)}
+func TestShutdown_DrainDeadlineReturnsLeases(t *testing.T) {
+	b, h := startWorker(t, func(c *agent.Config) { c.Slots = 1 })
+	awaitRequest(t, b, matchAttach)
+	b.responses <- attachedResponse()
+	b.responses <- commandGrant(1, "sleep", "600")
+	b.responses <- commandGrant(2, "cat")
+	awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 })
+	b.responses <- &workpb.SessionResponse{Drain: true, DrainWithin: durationpb.New(time.Millisecond)}
 	for _, lease := range []uint64{2, 1} { // the waiting lease is returned first
-		returned := hear(t, b, outcome)
+		returned := awaitRequest(t, b, matchOutcome)
 		if returned.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_RETURNED || returned.GetFence().GetLease() != lease || returned.GetRange().GetFrom() != int64(2*lease) {
 			t.Errorf("the outcome is %v", returned)
 		}
-		b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: returned.GetFence()}}}
+		b.responses <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: returned.GetFence()}}}
 	}
-	if err := <-h.ended; err != nil {
+	if err := <-h.runResult; err != nil {
 		t.Errorf("Run = %v", err)
 	}
 }
 
-func TestAWrongConfigurationSaysAll(t *testing.T) {
+func TestConfig_ReportsAllErrors(t *testing.T) {
 	_, err := agent.New(agent.Config{TempBytes: -1})
 	for _, want := range []string{"name", "memory", "connection", "slots", "temporary"} {
 		if err == nil || !strings.Contains(err.Error(), want) {
@@ -383,40 +383,40 @@ func TestAWrongConfigurationSaysAll(t *testing.T) {
 	}
 }
 
-func TestAStoppedWorkerEndsAtOnce(t *testing.T) {
-	b, h := start(t)
-	hear(t, b, attach)
-	b.says <- answer()
-	b.says <- work(4, "sleep", "600")
+func TestShutdown_StopsImmediatelyOnCancel(t *testing.T) {
+	b, h := startWorker(t)
+	awaitRequest(t, b, matchAttach)
+	b.responses <- attachedResponse()
+	b.responses <- commandGrant(4, "sleep", "600")
 	h.cancel()
-	if err := <-h.ended; !errors.Is(err, context.Canceled) {
+	if err := <-h.runResult; !errors.Is(err, context.Canceled) {
 		t.Errorf("Run = %v", err)
 	}
 }
 
 // A job may be retried after it has ended. The first run is cleaned up before any attempt of the retry begins, and
 // the cleanup removes nothing that belongs to the retry.
-func TestAJobLivesAgain(t *testing.T) {
-	b, h := start(t)
+func TestJobCleanup_FinishesBeforeRetryStarts(t *testing.T) {
+	b, h := startWorker(t)
 	defer h.stop()
-	hear(t, b, attach)
-	b.says <- answer()
-	old := work(3, "sleep", "600")
-	b.says <- old
-	hear(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 })
-	b.says <- &workpb.SessionResponse{EndedJobs: []uint64{1}}
-	b.says <- work(4, "cat")
-	b.says <- &workpb.SessionResponse{Revokes: []*workpb.Revoke{{Fence: old.GetGrants()[0].GetFence()}}}
+	awaitRequest(t, b, matchAttach)
+	b.responses <- attachedResponse()
+	old := commandGrant(3, "sleep", "600")
+	b.responses <- old
+	awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 })
+	b.responses <- &workpb.SessionResponse{EndedJobs: []uint64{1}}
+	b.responses <- commandGrant(4, "cat")
+	b.responses <- &workpb.SessionResponse{Revokes: []*workpb.Revoke{{Fence: old.GetGrants()[0].GetFence()}}}
 	for _, want := range []uint64{3, 4} {
-		if got := hear(t, b, outcome); got.GetFence().GetLease() != want || want == 4 && got.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
+		if got := awaitRequest(t, b, matchOutcome); got.GetFence().GetLease() != want || want == 4 && got.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
 			t.Errorf("lease %d ends as %v, want one of %d", got.GetFence().GetLease(), got, want)
 		}
-		b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: &workpb.Fence{Log: 9, Term: 1, Lease: want}}}}
+		b.responses <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: &workpb.Fence{Log: 9, Term: 1, Lease: want}}}}
 	}
-	next := work(5, "cat")
+	next := commandGrant(5, "cat")
 	next.Jobs = nil // the worker already has the job's context
-	b.says <- next
-	if got := hear(t, b, outcome); got.GetFence().GetLease() != 5 || got.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
+	b.responses <- next
+	if got := awaitRequest(t, b, matchOutcome); got.GetFence().GetLease() != 5 || got.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
 		t.Errorf("the next lease ends as %v", got)
 	}
 }

@@ -14,97 +14,97 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// start passes a lease to a free slot. A slot sharer needs no slot, and runs in its own goroutine.
-func (a *Agent) start(lease session.Lease) {
-	r := lease.Work.(*running)
+// startAttempt passes a lease to a free slot. A slot sharer needs no slot, and runs in its own goroutine.
+func (a *Agent) startAttempt(lease session.Lease) {
+	r := lease.Payload.(*activeAttempt)
 	r.ctx, r.cancel = context.WithCancelCause(a.ctx)
-	r.after = a.cleanupsOf(r.lease.GetRange().GetJob())
-	r.live.WantsSlots = func() { a.post(func() { a.step(session.Progressed{}) }) }
-	r.live.Shutdown = processor.Shutdown{
-		Begun: a.signalled.Done(), HandBack: func() { r.cancel(attempt.ErrDrained) }, Interrupted: a.interrupted,
+	r.blockingCleanups = a.pendingCleanupsForJob(r.lease.GetRange().GetJob())
+	r.progress.OnUrgentProgress = func() { a.runLocked(func() { a.stepSession(session.ProgressMade{}) }) }
+	r.progress.Shutdown = processor.Shutdown{
+		Begun: a.drainSignalCtx.Done(), HandBack: func() { r.cancel(attempt.ErrDrained) }, Interrupted: a.interrupted,
 	}
-	a.running[lease.Fence] = r
-	if lease.SlotSharer {
-		a.workers.Go(func() { a.attempt(r) })
+	a.attemptsByFence[lease.Fence] = r
+	if lease.IsSlotSharer {
+		a.goroutines.Go(func() { a.runAttempt(r) })
 		return
 	}
-	a.workers.Add(1)
-	a.slots <- r
+	a.goroutines.Add(1)
+	a.slotQueue <- r
 }
 
-// kill cancels an attempt. The attempt still reports its outcome.
-func (a *Agent) kill(e session.Kill) {
-	r := a.running[e.Fence]
+// cancelAttempt cancels an attempt. The attempt still reports its outcome.
+func (a *Agent) cancelAttempt(e session.KillLease) {
+	r := a.attemptsByFence[e.Fence]
 	switch {
 	case r == nil: // the attempt has just ended, so there is nothing to cancel
-	case e.Leaving:
+	case e.IsDrainTimeout:
 		r.cancel(attempt.ErrDrained)
 	default:
 		r.cancel(attempt.ErrRevoked)
 	}
 }
 
-// runSlot runs attempts, one at a time. Using one goroutine for all of them avoids growing a new stack for each
+// runSlotLoop runs attempts, one at a time. Using one goroutine for all of them avoids growing a new stack for each
 // attempt.
-func (a *Agent) runSlot() {
-	for r := range a.slots {
-		a.attempt(r)
-		a.workers.Done()
+func (a *Agent) runSlotLoop() {
+	for r := range a.slotQueue {
+		a.runAttempt(r)
+		a.goroutines.Done()
 	}
 }
 
-// attempt runs one attempt, and gives its outcome to the session machine.
-func (a *Agent) attempt(r *running) {
+// runAttempt runs one attempt, and gives its outcome to the session machine.
+func (a *Agent) runAttempt(r *activeAttempt) {
 	defer r.cancel(nil)
 	r.awaitCleanups(r.ctx)
-	a.processes.EndStale(r.ctx, r.job, time.Now())
-	ctx, stop := withTimeout(awake.WithHolds(r.ctx), r.lease)
+	a.processPool.EndStaleProcesses(r.ctx, r.job, time.Now())
+	ctx, stop := withLeaseTimeout(awake.WithHolds(r.ctx), r.lease)
 	defer stop()
-	ctx, traced := a.trace(ctx, r)
-	r.watched.Store(&ctx)
+	ctx, endSpan := a.startLeaseSpan(ctx, r)
+	r.runnerCtx.Store(&ctx)
 	if !r.lease.GetSlotSharer() {
-		a.busy.Add(1)
+		a.busySlotCount.Add(1)
 	}
-	outcome := a.runner.Run(a.limitPlanning(ctx, r), r.lease, r.job, &r.live)
-	r.watched.Store(nil)
+	outcome := a.runner.Run(a.withQueryPlanningLimits(ctx, r), r.lease, r.job, &r.progress)
+	r.runnerCtx.Store(nil)
 	if !r.lease.GetSlotSharer() {
-		a.busy.Add(-1)
+		a.busySlotCount.Add(-1)
 	}
 	if a.config.AfterAttempt != nil {
 		a.config.AfterAttempt(outcome)
 	}
-	traced(outcome)
-	a.noteFailure(outcome)
-	ended := session.Finished{Fence: fence(r.lease.GetFence()), Result: outcome, Bytes: int64(proto.Size(outcome))}
-	a.post(func() {
-		delete(a.running, ended.Fence)
-		r.live.Ended(outcome)
-		a.step(ended)
-		a.startCleanups()
+	endSpan(outcome)
+	a.recordFailedOutcome(outcome)
+	finished := session.LeaseFinished{Fence: fenceFromProto(r.lease.GetFence()), Result: outcome, ResultBytes: int64(proto.Size(outcome))}
+	a.runLocked(func() {
+		delete(a.attemptsByFence, finished.Fence)
+		r.progress.RecordEarlyStop(outcome)
+		a.stepSession(finished)
+		a.startReadyCleanups()
 	})
 }
 
-// withTimeout applies a lease's timeout to a context.
-func withTimeout(ctx context.Context, lease *workpb.Lease) (context.Context, context.CancelFunc) {
+// withLeaseTimeout applies a lease's timeout to a context.
+func withLeaseTimeout(ctx context.Context, lease *workpb.Lease) (context.Context, context.CancelFunc) {
 	if limit := lease.GetTimeout().AsDuration(); limit > 0 {
 		return awake.WithTimeout(ctx, limit, attempt.ErrTimeout)
 	}
 	return ctx, func() {}
 }
 
-// discardWithin is the timeout for deleting an output.
-const discardWithin = time.Minute
+// discardTimeout is the timeout for deleting an output.
+const discardTimeout = time.Minute
 
-// discard deletes the outputs of an outcome that the coordinator has refused. If this fails, the outputs are
+// discardRefusedOutputs deletes the outputs of an outcome that the coordinator has refused. If this fails, the outputs are
 // deleted later, together with their job.
-func (a *Agent) discard(o session.Outcome) {
+func (a *Agent) discardRefusedOutputs(o session.Outcome) {
 	result, _ := o.Result.(*workpb.Outcome) // nil if the lease was given back before it started
 	for _, object := range []string{result.GetOutput().GetObject(), result.GetLetters().GetObject()} {
 		if object == "" {
 			continue
 		}
-		a.workers.Go(func() {
-			ctx, cancel := context.WithTimeout(remote.WithLease(a.ctx, a.runner.Proof(o.Lease.Work.(*running).lease)), discardWithin)
+		a.goroutines.Go(func() {
+			ctx, cancel := context.WithTimeout(remote.WithLease(a.ctx, a.runner.LeaseProof(o.Lease.Payload.(*activeAttempt).lease)), discardTimeout)
 			defer cancel()
 			a.shuffleServer.Drop(object)
 			if err := a.store.Delete(ctx, object); err != nil {

@@ -60,61 +60,61 @@ type Config struct {
 	Supervisor *supervisor.Child
 	// Console is the standard input and output for streams; may be nil.
 	Console *Console
-	// ProgramOutput receives the standard error of programs as they write it; may be nil.
-	ProgramOutput func(*pb.LogEntry)
-	// UncleanExit receives a warning if an idle process had to be killed, or exited with an error. If it is nil, the
+	// OnProgramOutput receives the standard error of programs as they write it; may be nil.
+	OnProgramOutput func(*pb.LogEntry)
+	// OnUncleanExit receives a warning if an idle process had to be killed, or exited with an error. If it is nil, the
 	// warning is logged.
-	UncleanExit func(error)
+	OnUncleanExit func(error)
 	// Interrupted is closed to end the wait for the exit handlers of idle processes. By default, the wait ends with
 	// the context of Run.
 	Interrupted <-chan struct{}
 	// AfterAttempt is called before an attempt's outcome is reported; may be nil.
 	AfterAttempt func(*workpb.Outcome)
-	// Roots are the folders that jobs may use. Nil allows all paths, for the user's own jobs.
-	Roots *roots.Roots
-	// Network holds the addresses that jobs may connect to; nil allows all.
-	Network *network.Rules
+	// DataRoots are the folders that jobs may use. Nil allows all paths, for the user's own jobs.
+	DataRoots *roots.Roots
+	// NetworkRules holds the addresses that jobs may connect to; nil allows all.
+	NetworkRules *network.Rules
 	// AllowCommands are the programs that jobs may run.
 	AllowCommands command.Allowed
 	// Owner is a user whose jobs may run any program; empty for none.
 	Owner string
-	// OnlyFor lists the users whose jobs the worker runs; empty for all.
-	OnlyFor []string
-	// Programs configures the sandbox for the jobs' programs. If it is nil, the programs run with all rights of
+	// OnlyForUsers lists the users whose jobs the worker runs; empty for all.
+	OnlyForUsers []string
+	// Sandbox configures the sandbox for the jobs' programs. If it is nil, the programs run with all rights of
 	// the worker's user.
-	Programs *box.Config
+	Sandbox *box.Config
 	// Environment selects the default variables of programs and Python functions.
-	Environment Environment
+	Environment EnvironmentMode
 	// PythonEnvs maps the name of each Python environment that jobs may use to its folder or its interpreter.
 	PythonEnvs map[string]string
-	// DrainWithin is the default grace period of a drain; 0 means session.DefaultDrain.
-	DrainWithin time.Duration
-	// IdleExit is how long the worker may be without a batch before it exits; 0 means forever.
-	IdleExit time.Duration
-	// Until is the time by which the worker must exit; the zero time means never.
-	Until time.Time
+	// DrainGracePeriod is the default grace period of a drain; 0 means session.DefaultDrainGracePeriod.
+	DrainGracePeriod time.Duration
+	// IdleTimeout is how long the worker may be without a batch before it exits; 0 means forever.
+	IdleTimeout time.Duration
+	// ExitDeadline is the time by which the worker must exit; the zero time means never.
+	ExitDeadline time.Time
 	// Functions are the Go functions in the binary; may be nil.
 	Functions *function.Registry
 	// NoSQL means that the worker never opens DuckDB, and offers no SQL, like a build without cgo.
 	NoSQL bool
-	// WarmSQL starts the SQL engine at once, because a query is expected.
-	WarmSQL bool
-	// Force overrides how the planner divides queries into stages. It is nil except in tests.
-	Force *derive.Force
-	// Resumable means that finished batches must survive a failure of this process. See planner.Deps.
-	Resumable bool
-	// OwnFolders hold this process's store. An incremental job leaves them out of its input.
-	OwnFolders []string
-	// SingleUser means that the worker serves one `millrace run`, either inside that process or on one of its
-	// hosts. Such a worker trusts all plans. Its jobs end when it exits, unless KeepsFiles returns true.
-	SingleUser bool
-	// Hosts is the number of hosts of `run --ssh`. The hosts run the batches of the jobs that this worker plans.
-	Hosts int
-	// KeepsFiles reports whether a SingleUser worker should keep its uncommitted output files at exit, for a later
-	// process to use. If KeepsFiles is nil, the worker removes the files.
-	KeepsFiles func() bool
-	// ReadsEdited accepts input files that have changed since the job was planned, where possible.
-	ReadsEdited bool
+	// PrewarmSQL starts the SQL engine at once, because a query is expected.
+	PrewarmSQL bool
+	// PlannerOverrides overrides how the planner divides queries into stages. It is nil except in tests.
+	PlannerOverrides *derive.Force
+	// IsResumable means that finished batches must survive a failure of this process. See planner.Deps.
+	IsResumable bool
+	// OwnStoreFolders hold this process's store. An incremental job leaves them out of its input.
+	OwnStoreFolders []string
+	// IsSingleUser means that the worker serves one `millrace run`, either inside that process or on one of its
+	// hosts. Such a worker trusts all plans. Its jobs end when it exits, unless KeepsUncommittedFiles returns true.
+	IsSingleUser bool
+	// SSHHostCount is the number of hosts of `run --ssh`. The hosts run the batches of the jobs that this worker plans.
+	SSHHostCount int
+	// KeepsUncommittedFiles reports whether a IsSingleUser worker should keep its uncommitted output files at exit, for a later
+	// process to use. If KeepsUncommittedFiles is nil, the worker removes the files.
+	KeepsUncommittedFiles func() bool
+	// AcceptsEditedFiles accepts input files that have changed since the job was planned, where possible.
+	AcceptsEditedFiles bool
 	// Dial connects to the coordinator at an address, or to the last known leader if the address is empty. It
 	// doesn't wait for an answer.
 	Dial func(address string) (Conn, error)
@@ -125,35 +125,35 @@ type Config struct {
 	Store store.Store
 	// OpenStore opens a store by its address. If it is nil, store access goes through the coordinator.
 	OpenStore func(ctx context.Context, address string) (store.Store, error)
-	// Cluster keeps the worker from attaching to another cluster. If it is nil, the worker accepts any coordinator.
-	Cluster Cluster
-	// Exchange says how the worker exchanges outputs with other workers.
-	Exchange shuffle.Network
+	// AttachPolicy keeps the worker from attaching to another cluster. If it is nil, the worker accepts any coordinator.
+	AttachPolicy AttachPolicy
+	// ShuffleNetwork says how the worker exchanges outputs with other workers.
+	ShuffleNetwork shuffle.Network
 	// Logger gets a line for each state change. Default: slog.Default.
 	Logger *slog.Logger
 }
 
-// Check returns all errors in the worker's name and limits.
-func (c Config) Check() error {
-	var faults []error
+// Validate returns all errors in the worker's name and limits.
+func (c Config) Validate() error {
+	var errs []error
 	if c.Name == "" || len(c.Name) > 63 {
-		faults = append(faults, fmt.Errorf("a worker's name has 1 to 63 bytes, not %d", len(c.Name)))
+		errs = append(errs, fmt.Errorf("a worker's name has 1 to 63 bytes, not %d", len(c.Name)))
 	}
 	if c.MemoryBytes <= 0 {
-		faults = append(faults, fmt.Errorf("a worker's memory is %d bytes; give more than 0", c.MemoryBytes))
+		errs = append(errs, fmt.Errorf("a worker's memory is %d bytes; give more than 0", c.MemoryBytes))
 	}
 	if c.TempBytes < 0 {
-		faults = append(faults, fmt.Errorf("a worker's temporary files may have %d bytes; give more than 0", c.TempBytes))
+		errs = append(errs, fmt.Errorf("a worker's temporary files may have %d bytes; give more than 0", c.TempBytes))
 	}
-	faults = append(faults, session.Config{Slots: c.Slots, Drain: c.DrainWithin}.Check())
-	return errors.Join(faults...)
+	errs = append(errs, session.Config{Slots: c.Slots, DrainGracePeriod: c.DrainGracePeriod}.Validate())
+	return errors.Join(errs...)
 }
 
-// session returns the configuration for the session machine. The parameter start is the machine's time 0.
-func (c Config) session(start time.Time) session.Config {
-	s := session.Config{Slots: c.Slots, Session: session.Number(c.Incarnation), Drain: c.DrainWithin, IdleExit: c.IdleExit}
-	if !c.Until.IsZero() {
-		s.Until = session.Time(max(c.Until.Sub(start), 1))
+// sessionConfig returns the configuration for the session machine. The parameter start is the machine's time 0.
+func (c Config) sessionConfig(start time.Time) session.Config {
+	s := session.Config{Slots: c.Slots, SessionNumberBase: session.Number(c.Incarnation), DrainGracePeriod: c.DrainGracePeriod, IdleTimeout: c.IdleTimeout}
+	if !c.ExitDeadline.IsZero() {
+		s.ExitDeadline = session.Time(max(c.ExitDeadline.Sub(start), 1))
 	}
 	return s
 }

@@ -11,83 +11,83 @@ import (
 
 // All conversions between protocol messages and the session machine's types are in this file.
 
-func (a *Agent) decode(r *workpb.SessionResponse) session.Response {
+func (a *Agent) responseFromProto(r *workpb.SessionResponse) session.Response {
 	response := session.Response{
-		Grants: mapped(r.GetGrants(), a.decodeLease),
-		Acks: mapped(r.GetAcks(), func(ack *workpb.OutcomeAck) session.Ack {
-			return session.Ack{Fence: fence(ack.GetFence()), Refused: ack.GetRefused() != ""}
+		Grants: mapSlice(r.GetGrants(), a.leaseFromProto),
+		Acks: mapSlice(r.GetAcks(), func(ack *workpb.OutcomeAck) session.OutcomeAck {
+			return session.OutcomeAck{Fence: fenceFromProto(ack.GetFence()), WasRefused: ack.GetRefused() != ""}
 		}),
-		Revokes: mapped(r.GetRevokes(), func(revoke *workpb.Revoke) session.Revoke {
-			return session.Revoke{Fence: fence(revoke.GetFence()), IfWaiting: revoke.GetIfWaiting()}
+		Revocations: mapSlice(r.GetRevokes(), func(revoke *workpb.Revoke) session.Revocation {
+			return session.Revocation{Fence: fenceFromProto(revoke.GetFence()), OnlyIfQueued: revoke.GetIfWaiting()}
 		}),
-		Heartbeat: r.GetHeartbeat(), Drain: r.GetDrain(), DrainWithin: r.GetDrainWithin().AsDuration(),
+		AckedHeartbeat: r.GetHeartbeat(), ShouldDrain: r.GetDrain(), DrainGracePeriod: r.GetDrainWithin().AsDuration(),
 	}
 	if attached := r.GetAttached(); attached != nil {
-		response.Attached = &session.Attached{
-			Term: attached.GetTerm(), Lease: attached.GetLease().AsDuration(), Heartbeat: attached.GetHeartbeat().AsDuration(),
-			Keep: mapped(attached.GetKeep(), fence),
+		response.Attached = &session.AttachResponse{
+			Term: attached.GetTerm(), LeaseDuration: attached.GetLease().AsDuration(), HeartbeatInterval: attached.GetHeartbeat().AsDuration(),
+			LeasesToKeep: mapSlice(attached.GetKeep(), fenceFromProto),
 		}
 	}
 	return response
 }
 
-func (a *Agent) decodeLease(lease *workpb.Lease) session.Lease {
-	job := a.known[lease.GetRange().GetJob()].complete(lease)
+func (a *Agent) leaseFromProto(lease *workpb.Lease) session.Lease {
+	job := a.jobsByNumber[lease.GetRange().GetJob()].expandGrant(lease)
 	return session.Lease{
-		Fence: fence(lease.GetFence()), Slots: int(lease.GetSlots()), SlotSharer: lease.GetSlotSharer(),
-		Stream: job.GetSpec().GetFollow() != nil, Work: &running{lease: lease, job: job},
+		Fence: fenceFromProto(lease.GetFence()), Slots: int(lease.GetSlots()), IsSlotSharer: lease.GetSlotSharer(),
+		IsStream: job.GetSpec().GetFollow() != nil, Payload: &activeAttempt{lease: lease, job: job},
 	}
 }
 
-func fence(f *workpb.Fence) session.Fence {
-	return session.Fence{Log: f.GetLog(), Term: f.GetTerm(), Lease: f.GetLease()}
+func fenceFromProto(f *workpb.Fence) session.Fence {
+	return session.Fence{LogID: f.GetLog(), Term: f.GetTerm(), LeaseNumber: f.GetLease()}
 }
 
-// send queues a message from the session machine to the coordinator.
-func (a *Agent) send(m session.Message) {
-	a.link.queue(func(request *workpb.SessionRequest) {
+// queueMessage queues a message from the session machine to the coordinator.
+func (a *Agent) queueMessage(m session.Message) {
+	a.link.addToUnsentRequest(func(request *workpb.SessionRequest) {
 		if m.Attach != nil {
-			request.Attach = a.addCrash(a.encodeAttach(m.Attach))
+			request.Attach = a.addCrashReport(a.attachToProto(m.Attach))
 			request.Attach.RequiredLog = a.link.requiredLog
 		}
 		if m.Credit > 0 {
 			if request.Credit == nil {
-				request.Credit = &workpb.Credit{Ahead: durationpb.New(m.Ahead)}
+				request.Credit = &workpb.Credit{Ahead: durationpb.New(m.MaxPrefetchDuration)}
 			}
 			request.Credit.Leases += uint32(m.Credit)
 		}
 		for _, o := range m.Outcomes {
-			request.Outcomes = append(request.Outcomes, encodeOutcome(o))
-			a.link.bytes += o.Bytes
+			request.Outcomes = append(request.Outcomes, outcomeToProto(o))
+			a.link.unsentOutcomeBytes += o.ResultBytes
 		}
-		request.Drain = request.Drain || m.Drain
+		request.Drain = request.Drain || m.IsDraining
 	})
 }
 
-// heartbeat queues a heartbeat, which replaces any unsent heartbeat.
-func (a *Agent) heartbeat(e session.SendHeartbeat) {
-	beat := &workpb.Heartbeat{Sequence: e.Sequence, UsedCores: a.usage.cores, UsedMemoryBytes: a.usage.memory, DiskFull: a.usage.diskFull}
-	beat.RefusesCopies = a.refusesCopies()
-	a.measureUsage()
-	if e.Progress {
-		for _, r := range a.running {
-			beat.Progress = append(beat.Progress, r.live.Progress(r.lease.GetFence()))
+// queueHeartbeat queues a heartbeat, which replaces any unsent heartbeat.
+func (a *Agent) queueHeartbeat(e session.SendHeartbeat) {
+	heartbeat := &workpb.Heartbeat{Sequence: e.Sequence, UsedCores: a.resourceUsage.usedCores, UsedMemoryBytes: a.resourceUsage.memoryBytes, DiskFull: a.resourceUsage.isDiskFull}
+	heartbeat.RefusesCopies = a.refusesPartnerCopies()
+	a.startUsageMeasurement()
+	if e.IncludeProgress {
+		for _, r := range a.attemptsByFence {
+			heartbeat.Progress = append(heartbeat.Progress, r.progress.Snapshot(r.lease.GetFence()))
 		}
 	}
-	a.link.queue(func(request *workpb.SessionRequest) {
-		if !e.Progress {
+	a.link.addToUnsentRequest(func(request *workpb.SessionRequest) {
+		if !e.IncludeProgress {
 			// If this heartbeat replaces an unsent one, take over that heartbeat's progress.
-			beat.Progress = request.GetHeartbeat().GetProgress()
+			heartbeat.Progress = request.GetHeartbeat().GetProgress()
 		}
-		request.Heartbeat = beat
+		request.Heartbeat = heartbeat
 	})
 }
 
-func (a *Agent) encodeAttach(attach *session.Attach) *workpb.Attach {
+func (a *Agent) attachToProto(attach *session.AttachRequest) *workpb.Attach {
 	c := &a.config
-	var left *durationpb.Duration
-	if attach.TimeLeft > 0 {
-		left = durationpb.New(attach.TimeLeft)
+	var timeLeft *durationpb.Duration
+	if attach.RemainingRunTime > 0 {
+		timeLeft = durationpb.New(attach.RemainingRunTime)
 	}
 	return &workpb.Attach{
 		Worker: c.Name, Session: uint64(attach.Session), Incarnation: c.Incarnation, Protocol: protocol.Version, Version: c.Version,
@@ -98,36 +98,36 @@ func (a *Agent) encodeAttach(attach *session.Attach) *workpb.Attach {
 		Labels:      c.Labels,
 		Host:        c.Host,
 		Zone:        c.Zone,
-		Processors:  a.processors(), DataRoots: c.Roots.All(), Jobs: a.jobs(),
-		ReadsPrivateStore: a.private.readable.Load(), TimeLeft: left, ExchangeAddress: a.shuffleServer.Address(),
-		Leases: mapped(attach.Leases, func(held session.Held) *workpb.HeldLease {
-			r := held.Lease.Work.(*running)
+		Processors:  a.supportedProcessors(), DataRoots: c.DataRoots.All(), Jobs: a.knownJobNumbers(),
+		ReadsPrivateStore: a.privateStoreCheck.isReadable.Load(), TimeLeft: timeLeft, ExchangeAddress: a.shuffleServer.Address(),
+		Leases: mapSlice(attach.Leases, func(held session.HeldLease) *workpb.HeldLease {
+			r := held.Lease.Payload.(*activeAttempt)
 			lease := r.lease
 			return &workpb.HeldLease{
 				Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Gpus: lease.GetGpus(),
 				Slots:        uint32(held.Lease.Slots),
-				Started:      held.Started,
-				SlotSharer:   held.Lease.SlotSharer,
-				ReturnedFrom: r.live.ReturnedFrom(),
+				Started:      held.HasStarted,
+				SlotSharer:   held.Lease.IsSlotSharer,
+				ReturnedFrom: r.progress.ReturnedFromPosition(),
 			}
 		}),
 	}
 }
 
-// encodeOutcome converts an outcome to its protocol message. The message also describes the lease, because it may
+// outcomeToProto converts an outcome to its protocol message. The message also describes the lease, because it may
 // reach a coordinator that did not grant the lease.
-func encodeOutcome(o session.Outcome) *workpb.Outcome {
+func outcomeToProto(o session.Outcome) *workpb.Outcome {
 	if result, ok := o.Result.(*workpb.Outcome); ok {
 		return result
 	}
-	lease := o.Lease.Work.(*running).lease
+	lease := o.Lease.Payload.(*activeAttempt).lease
 	return &workpb.Outcome{
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_RETURNED,
 	}
 }
 
-// mapped converts every item of a list. An empty list gives nil.
-func mapped[From, To any](list []From, convert func(From) To) []To {
+// mapSlice converts every item of a list. An empty list gives nil.
+func mapSlice[From, To any](list []From, convert func(From) To) []To {
 	if len(list) == 0 {
 		return nil
 	}

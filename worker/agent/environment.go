@@ -18,13 +18,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Environment selects the time zone, locale and hash seed of programs and Python functions. A job's own variables
+// EnvironmentMode selects the time zone, locale and hash seed of programs and Python functions. A job's own variables
 // always take precedence.
-type Environment int
+type EnvironmentMode int
 
 const (
 	// ClusterEnvironment is the same on every worker: the job's time zone, the locale C.UTF-8 and the hash seed 0.
-	ClusterEnvironment Environment = iota
+	ClusterEnvironment EnvironmentMode = iota
 	// UserEnvironment keeps this process's variables, and sets the hash seed only if it is missing. It leaves TZ
 	// alone because the job's zone is UTC whenever the local zone has no IANA name, as with TZ=JST-9.
 	UserEnvironment
@@ -32,9 +32,9 @@ const (
 	UserEnvironmentInJobZone
 )
 
-// defaults returns the value of Attempt.DefaultEnv for a job. Anything that it takes from the job must also be part
+// defaultVariables returns the value of Attempt.DefaultEnv for a job. Anything that it takes from the job must also be part
 // of reuseKey.
-func (e Environment) defaults(job *workpb.JobContext) map[string]string {
+func (e EnvironmentMode) defaultVariables(job *workpb.JobContext) map[string]string {
 	zone := cmp.Or(job.GetSpec().GetTimeZone(), "UTC")
 	usersSeed := cmp.Or(os.Getenv("PYTHONHASHSEED"), "0")
 	switch e {
@@ -52,31 +52,31 @@ func (e Environment) defaults(job *workpb.JobContext) map[string]string {
 	return env
 }
 
-// userStep is a step that runs the user's code.
-type userStep struct {
+// userCodeStep is a step that runs the user's code.
+type userCodeStep struct {
 	processor.Step
-	onCluster bool
-	defaults  map[string]string
-	warning   *pb.Note // explains why this worker's results may differ from those of others; may be nil
+	isOnCluster bool
+	defaultEnv  map[string]string
+	warning     *pb.Note // explains why this worker's results may differ from those of others; may be nil
 }
 
 // Run runs a batch with the default variables. Every attempt reports the warning, because any attempt may be
 // discarded, and the job merges duplicates.
-func (s userStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+func (s userCodeStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	if s.warning != nil && a.Note != nil {
 		a.Note(s.warning)
 	}
 	own := *a
-	own.DefaultEnv = s.defaults
-	own.OnCluster = s.onCluster
+	own.DefaultEnv = s.defaultEnv
+	own.OnCluster = s.isOnCluster
 	return s.Step.Run(ctx, &own, in, out)
 }
 
-// withEnvironment adds the default variables to a program or Python function, whose own variables are in jobEnv.
-func (a *Agent) withEnvironment(step processor.Step, job *workpb.JobContext, jobEnv map[string]string) processor.Step {
-	s := userStep{Step: step, onCluster: !a.config.SingleUser, defaults: a.config.Environment.defaults(job)}
+// withDefaultEnv adds the default variables to a program or Python function, whose own variables are in jobEnv.
+func (a *Agent) withDefaultEnv(step processor.Step, job *workpb.JobContext, jobEnv map[string]string) processor.Step {
+	s := userCodeStep{Step: step, isOnCluster: !a.config.IsSingleUser, defaultEnv: a.config.Environment.defaultVariables(job)}
 	_, setsZone := jobEnv["TZ"]
-	if zone := s.defaults["TZ"]; !setsZone && jobEnv["TZDIR"] == "" && a.lacksZoneFile(zone) {
+	if zone := s.defaultEnv["TZ"]; !setsZone && jobEnv["TZDIR"] == "" && a.lacksTimeZoneFile(zone) {
 		// The note doesn't name the worker, because one note for each worker would crowd out the job's other notes.
 		s.warning = note.MissingTimeZone.New("zone", zone)
 		a.log.Info("the job's time zone has no file on this machine", "job", job.GetJobId(), "time_zone", zone)
@@ -84,14 +84,14 @@ func (a *Agent) withEnvironment(step processor.Step, job *workpb.JobContext, job
 	return s
 }
 
-// lacksZoneFile reports whether the C library would silently fall back to UTC for a zone. time.LoadLocation can't
+// lacksTimeZoneFile reports whether the C library would silently fall back to UTC for a zone. time.LoadLocation can't
 // answer that, because it also finds the zones that are built into this binary.
-func (a *Agent) lacksZoneFile(zone string) bool {
+func (a *Agent) lacksTimeZoneFile(zone string) bool {
 	if zone == "" || zone == "UTC" || zone == "Etc/UTC" {
 		return false
 	}
 	folder := "/usr/share/zoneinfo"
-	for _, entry := range a.box.Environ() {
+	for _, entry := range a.sandbox.Environ() {
 		if other, ok := strings.CutPrefix(entry, "TZDIR="); ok {
 			folder = cmp.Or(other, folder)
 		}
@@ -104,12 +104,12 @@ func (a *Agent) lacksZoneFile(zone string) bool {
 	return err != nil
 }
 
-// withBuildCheck makes a Go function warn if another build has planned its job. The function still runs, because
+// withBuildMismatchWarning makes a Go function warn if another build has planned its job. The function still runs, because
 // jobs must survive a rolling upgrade.
-func withBuildCheck(step processor.Step, job *workpb.JobContext) processor.Step {
+func withBuildMismatchWarning(step processor.Step, job *workpb.JobContext) processor.Step {
 	planned, own := job.GetPlan().GetBuild(), buildid.Own()
 	if planned == "" || own == "" || planned == own {
 		return step
 	}
-	return userStep{Step: step, warning: note.MixedBuilds.New("planned", planned, "build", own)}
+	return userCodeStep{Step: step, warning: note.MixedBuilds.New("planned", planned, "build", own)}
 }

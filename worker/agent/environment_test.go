@@ -17,26 +17,26 @@ import (
 // runOnNewWorker returns the outcome of a grant, which must succeed.
 func runOnNewWorker(t *testing.T, grant *workpb.SessionResponse, change ...func(*agent.Config)) *workpb.Outcome {
 	t.Helper()
-	b, h := start(t, change...)
+	b, h := startWorker(t, change...)
 	defer h.stop()
-	hear(t, b, attach)
-	b.says <- answer()
-	b.says <- grant
-	done := hear(t, b, outcome)
+	awaitRequest(t, b, matchAttach)
+	b.responses <- attachedResponse()
+	b.responses <- grant
+	done := awaitRequest(t, b, matchOutcome)
 	if done.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
 		t.Fatalf("the outcome is %v", done)
 	}
 	return done
 }
 
-func TestDefaultEnvironment(t *testing.T) {
+func TestEnvironment_SetsDefaultVariables(t *testing.T) {
 	for name, value := range map[string]string{"TZ": "JST-9", "LANG": "C", "LANGUAGE": "de", "LC_ALL": "C", "PYTHONHASHSEED": "7"} {
 		t.Setenv(name, value)
 	}
 	t.Setenv("TZDIR", t.TempDir()) // this worker has no zone files
 	overrides := map[string]string{"TZ": "EST5", "LANG": "POSIX", "LC_ALL": "POSIX", "PYTHONHASHSEED": "random"}
 	for name, c := range map[string]struct {
-		environment agent.Environment
+		environment agent.EnvironmentMode
 		zone        string
 		jobEnv      map[string]string
 		want        string
@@ -49,7 +49,7 @@ func TestDefaultEnvironment(t *testing.T) {
 		"explicit zone": {agent.UserEnvironmentInJobZone, "Europe/Vienna", nil, "Europe/Vienna C de C 7", true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			grant := work(1, "sh", "-c", "cat; for v in TZ LANG LANGUAGE LC_ALL PYTHONHASHSEED; do printenv $v || echo unset; done")
+			grant := commandGrant(1, "sh", "-c", "cat; for v in TZ LANG LANGUAGE LC_ALL PYTHONHASHSEED; do printenv $v || echo unset; done")
 			grant.Jobs[0].Spec.TimeZone = c.zone
 			grant.Jobs[0].Spec.Stages[0].CommandOptions = &pb.CommandOptions{Env: c.jobEnv}
 			done := runOnNewWorker(t, grant, func(config *agent.Config) { config.Environment = c.environment })
@@ -63,12 +63,12 @@ func TestDefaultEnvironment(t *testing.T) {
 	}
 }
 
-func TestAGoFunctionWarnsOnAnotherBuild(t *testing.T) {
+func TestEnvironment_WarnsOnMixedBuilds(t *testing.T) {
 	register := func(c *agent.Config) {
 		c.Functions = must.Get(function.NewRegistry(function.Map("f", func(context.Context, string, func(string)) error { return nil })))
 	}
 	grant := func(build string) *workpb.SessionResponse {
-		g := work(1, "f")
+		g := commandGrant(1, "f")
 		g.Jobs[0].Plan.Build = build
 		g.Jobs[0].Spec.Stages[0].Processor = &pb.Stage_Function{Function: "f"}
 		g.Jobs[0].Stage.Steps[0].Processor = &workpb.Step_Function{Function: &workpb.FunctionStep{

@@ -11,19 +11,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// maxLoggedFailure is how many bytes of a failure's message go into the log.
-const maxLoggedFailure = 1_000
+// maxLoggedFailureBytes is how many bytes of a failure's message go into the log.
+const maxLoggedFailureBytes = 1_000
 
 // failureLog holds the state that the worker needs to log its own failures.
 type failureLog struct {
-	mu         sync.Mutex
-	last       string    // the message of the last failure
-	fullLogged time.Time // when a full disk was last logged
+	mu               sync.Mutex
+	lastMessage      string    // the message of the last failure
+	diskFullLoggedAt time.Time // when a full disk was last logged
 }
 
-// noteFailure remembers a failed outcome, or the failed call at which a batch has stopped. If the worker's disk is full,
+// recordFailedOutcome remembers a failed outcome, or the failed call at which a batch has stopped. If the worker's disk is full,
 // it logs that and marks the outcome.
-func (a *Agent) noteFailure(o *workpb.Outcome) {
+func (a *Agent) recordFailedOutcome(o *workpb.Outcome) {
 	failure := o.GetFailure()
 	switch o.GetClass() {
 	case pb.OutcomeClass_OUTCOME_CLASS_DONE, pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS:
@@ -37,28 +37,28 @@ func (a *Agent) noteFailure(o *workpb.Outcome) {
 	if o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL {
 		o.DiskFull = !note.StoreFull.Caused(failure) && !note.OutputFull.Caused(failure)
 	} else {
-		o.DiskFull = o.DiskFull || temp.MentionsFull(failure.GetMessage()+failure.GetDetail()) || a.temp.Full()
+		o.DiskFull = o.DiskFull || temp.MentionsFull(failure.GetMessage()+failure.GetDetail()) || a.tempFolder.Full()
 	}
 	// Don't log the failure in `run`, which already prints it.
-	if a.config.SingleUser {
+	if a.config.IsSingleUser {
 		return
 	}
-	t := &a.failures
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.last = protocol.Clip(failure.GetMessage(), maxLoggedFailure)
-	if o.DiskFull && time.Since(t.fullLogged) >= repeatAfter {
-		t.fullLogged = time.Now()
-		a.log.Warn("a batch failed on a full disk: check --temp-dir", "temp", a.temp.Path(), "error", t.last)
+	failures := &a.failureLog
+	failures.mu.Lock()
+	defer failures.mu.Unlock()
+	failures.lastMessage = protocol.Clip(failure.GetMessage(), maxLoggedFailureBytes)
+	if o.DiskFull && time.Since(failures.diskFullLoggedAt) >= logRepeatInterval {
+		failures.diskFullLoggedAt = time.Now()
+		a.log.Warn("a batch failed on a full disk: check --temp-dir", "temp", a.tempFolder.Path(), "error", failures.lastMessage)
 	}
 }
 
-// logWarning logs a warning from the coordinator, if there is one.
-func (a *Agent) logWarning(warning string) {
+// logCoordinatorWarning logs a warning from the coordinator, if there is one.
+func (a *Agent) logCoordinatorWarning(warning string) {
 	if warning == "" {
 		return
 	}
-	a.failures.mu.Lock()
-	defer a.failures.mu.Unlock()
-	a.log.Warn(warning, "last_failure", a.failures.last)
+	a.failureLog.mu.Lock()
+	defer a.failureLog.mu.Unlock()
+	a.log.Warn(warning, "last_failure", a.failureLog.lastMessage)
 }

@@ -15,7 +15,7 @@ import (
 // Each test case is a string of events. An upper-case letter means that a job's context arrives. The same letter
 // in lower case is a grant that refers to this context. A bar begins a new session. The contexts A, B and R belong to
 // stage 1, and X to stage 2. R is from another retry of the job.
-func TestOneContextIsKeptForEachStage(t *testing.T) {
+func TestJobState_KeepsOneContextPerStage(t *testing.T) {
 	for _, c := range []struct {
 		name, script, kept, cleaned string
 	}{
@@ -27,44 +27,44 @@ func TestOneContextIsKeptForEachStage(t *testing.T) {
 		{name: "new sessions", script: "AaXx|AaB|Aa", kept: "A", cleaned: "A"},
 		{name: "an end in a new session", script: "Aa|", cleaned: "A"},
 	} {
-		a := &Agent{shuffleServer: shuffle.New(shuffle.Config{}), known: map[uint64]*knownJob{}}
+		a := &Agent{shuffleServer: shuffle.New(shuffle.Config{}), jobsByNumber: map[uint64]*jobState{}}
 		for _, letter := range c.script {
 			digest := string(unicode.ToUpper(letter))
 			switch {
 			case letter == '|':
-				a.forgetContexts()
+				a.forgetJobContexts()
 			case unicode.IsUpper(letter):
-				a.learn(&workpb.JobContext{Digest: digest, Retry: uint32(strings.Count(digest, "R"))})
+				a.addJobContext(&workpb.JobContext{Digest: digest, Retry: uint32(strings.Count(digest, "R"))})
 			default:
 				grant := &workpb.Lease{Context: digest, Range: &pb.Range{Stage: uint32(1 + strings.Count(digest, "X"))}}
-				if got := a.known[0].complete(grant).GetDigest(); got != digest {
+				if got := a.jobsByNumber[0].expandGrant(grant).GetDigest(); got != digest {
 					t.Errorf("%s: a grant for %s gets the context %q", c.name, digest, got)
 				}
 			}
 		}
-		k := a.known[0]
-		if kept := digestsOf(slices.AppendSeq(k.arrived, maps.Values(k.ofStage))); kept != c.kept {
+		k := a.jobsByNumber[0]
+		if kept := joinSortedDigests(slices.AppendSeq(k.unusedContexts, maps.Values(k.contextByStage))); kept != c.kept {
 			t.Errorf("%s: %s are kept, want %s", c.name, kept, c.kept)
 		}
-		a.end(0)
-		if cleaned := digestsOf(a.cleanups[0].contexts); cleaned != c.cleaned {
+		a.endJob(0)
+		if cleaned := joinSortedDigests(a.pendingCleanups[0].jobContexts); cleaned != c.cleaned {
 			t.Errorf("%s: the cleanup gets %s, want %s", c.name, cleaned, c.cleaned)
 		}
 	}
 }
 
-func digestsOf(contexts []*workpb.JobContext) string {
-	return strings.Join(slices.Sorted(slices.Values(mapped(contexts, (*workpb.JobContext).GetDigest))), "")
+func joinSortedDigests(contexts []*workpb.JobContext) string {
+	return strings.Join(slices.Sorted(slices.Values(mapSlice(contexts, (*workpb.JobContext).GetDigest))), "")
 }
 
-func TestAGrantGetsThePreviousInputs(t *testing.T) {
-	k := &knownJob{}
+func TestJobState_GrantReusesPreviousInputs(t *testing.T) {
+	k := &jobState{}
 	for _, object := range []string{"a", "b"} {
 		outputs := []*workpb.Output{{Object: object}}
-		k.complete(&workpb.Lease{Inputs: outputs, Tables: []*workpb.Outputs{{Outputs: outputs}}})
+		k.expandGrant(&workpb.Lease{Inputs: outputs, Tables: []*workpb.Outputs{{Outputs: outputs}}})
 		for range 2 {
 			grant := &workpb.Lease{SameInputs: true}
-			if k.complete(grant); grant.GetInputs()[0].GetObject() != object || grant.GetTables()[0].GetOutputs()[0].GetObject() != object {
+			if k.expandGrant(grant); grant.GetInputs()[0].GetObject() != object || grant.GetTables()[0].GetOutputs()[0].GetObject() != object {
 				t.Errorf("the grant after a grant that reads %s is %v", object, grant)
 			}
 		}

@@ -20,122 +20,122 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// link is one session's stream, over its own connection. Messages that queue up during a write are
+// sessionLink is one session's stream, over its own connection. Messages that queue up during a write are
 // merged and sent together, so a heartbeat waits for one write at most.
-type link struct {
-	number session.Number
-	cancel context.CancelFunc
-	wake   chan struct{}
+type sessionLink struct {
+	sessionNumber session.Number
+	cancel        context.CancelFunc
+	wakeWriter    chan struct{}
 
 	// The agent's mutex guards these.
-	dirty bool // queue was called since the last flush
+	needsFlush bool // queue was called since the last flush
 	// client is set while the stream is open, and only if Arrivals has made the connection.
-	client *watchedClient
-	// remote is the address of the stream's other end, and requiredLog is Cluster.RequiredLog for that address. Both
+	client *trackedClient
+	// remoteAddress is the address of the stream's other end, and requiredLog is Cluster.RequiredLog for that address. Both
 	// are empty until the stream is open.
-	remote      string
-	requiredLog []byte
-	distant     bool // the other end is on another machine
+	remoteAddress string
+	requiredLog   []byte
+	isOffMachine  bool // the other end is on another machine
 
-	mu     sync.Mutex
-	unsent *workpb.SessionRequest
-	bytes  int64 // the size of the outcomes in unsent
+	mu                 sync.Mutex
+	unsentRequest      *workpb.SessionRequest
+	unsentOutcomeBytes int64 // the size of the outcomes in unsent
 }
 
-// maxResponse limits a message from the coordinator, in bytes. It is high because a large lease is sent
+// maxResponseBytes limits a message from the coordinator, in bytes. It is high because a large lease is sent
 // inline if the coordinator can't write it to the store.
-const maxResponse = 1 << 30
+const maxResponseBytes = 1 << 30
 
-// connect opens a stream for a session, and closes the previous one.
-func (a *Agent) connect(number session.Number) {
-	a.disconnect()
-	a.forgetContexts()
+// openLink opens a stream for a session, and closes the previous one.
+func (a *Agent) openLink(number session.Number) {
+	a.closeLink()
+	a.forgetJobContexts()
 	ctx, cancel := context.WithCancel(a.ctx)
-	l := &link{number: number, cancel: cancel, wake: make(chan struct{}, 1), unsent: &workpb.SessionRequest{}}
+	l := &sessionLink{sessionNumber: number, cancel: cancel, wakeWriter: make(chan struct{}, 1), unsentRequest: &workpb.SessionRequest{}}
 	a.link = l
-	leader := cmp.Or(a.lost.err, &api.Error{}).Leader
-	a.workers.Go(func() {
-		err := a.serve(ctx, l, leader)
+	leader := cmp.Or(a.lastDisconnect.err, &api.Error{}).Leader
+	a.goroutines.Go(func() {
+		err := a.runLink(ctx, l, leader)
 		cancel()
-		a.post(func() { a.broken(l, err) })
+		a.runLocked(func() { a.handleLinkBroken(l, err) })
 	})
 }
 
-func (a *Agent) disconnect() {
+func (a *Agent) closeLink() {
 	if a.link != nil {
 		a.link.cancel()
 	}
 }
 
-// serve opens the stream and reads it until it ends.
-func (a *Agent) serve(ctx context.Context, l *link, leader string) error {
+// runLink opens the stream and reads it until it ends.
+func (a *Agent) runLink(ctx context.Context, l *sessionLink, leader string) error {
 	conn, err := a.config.Dial(leader)
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	stream, err := workpb.NewWorkerServiceClient(conn).Session(ctx, grpc.MaxCallRecvMsgSize(maxResponse))
+	stream, err := workpb.NewWorkerServiceClient(conn).Session(ctx, grpc.MaxCallRecvMsgSize(maxResponseBytes))
 	if err != nil {
 		return err
 	}
-	a.post(func() {
-		l.client, _ = conn.(*watchedClient)
+	a.runLocked(func() {
+		l.client, _ = conn.(*trackedClient)
 		if p, ok := peer.FromContext(stream.Context()); ok {
-			l.remote = p.Addr.String()
-			l.distant = onAnotherMachine(p)
+			l.remoteAddress = p.Addr.String()
+			l.isOffMachine = isPeerOnOtherMachine(p)
 		}
-		l.requiredLog = a.config.Cluster.RequiredLog(l.remote)
-		a.step(session.Opened{Session: l.number})
+		l.requiredLog = a.config.AttachPolicy.RequiredLog(l.remoteAddress)
+		a.stepSession(session.LinkOpened{Session: l.sessionNumber})
 	})
-	written := make(chan error, 1)
-	go func() { written <- l.write(ctx, stream) }()
-	err = a.read(ctx, l, stream)
+	writerDone := make(chan error, 1)
+	go func() { writerDone <- l.writeRequests(ctx, stream) }()
+	err = a.readResponses(ctx, l, stream)
 	l.cancel()
-	wrote := <-written
+	writeErr := <-writerDone
 	if errors.Is(err, io.EOF) {
 		// Prefer the writer's error, because EOF only says that the stream has ended.
-		err = wrote
+		err = writeErr
 	}
 	return err
 }
 
-// read passes on the coordinator's messages until the link ends.
-func (a *Agent) read(ctx context.Context, l *link, from workpb.WorkerService_SessionClient) error {
+// readResponses passes on the coordinator's messages until the link ends.
+func (a *Agent) readResponses(ctx context.Context, l *sessionLink, stream workpb.WorkerService_SessionClient) error {
 	var attached *workpb.Attached
 	for {
-		response, err := from.Recv()
+		response, err := stream.Recv()
 		if err != nil {
 			return err
 		}
 		attached = cmp.Or(response.GetAttached(), attached)
 		// Hide the store's folder from jobs now, before the first lease runs.
-		a.config.Roots.HideStore(response.GetAttached().GetStore())
+		a.config.DataRoots.HideStore(response.GetAttached().GetStore())
 		probe := cmp.Or(response.GetStoreProbe(), response.GetAttached().GetStoreProbe())
-		if err := a.checkPrivate(ctx, attached, probe); err != nil {
+		if err := a.enforceStorePrivacy(ctx, attached, probe); err != nil {
 			return err
 		}
 		current := attached
-		a.post(func() {
-			a.received(l, response)
+		a.runLocked(func() {
+			a.handleResponse(l, response)
 			if l == a.link && response.GetStoreProbe() != "" {
-				a.useProbe(current, probe)
+				a.startStoreSearch(current, probe)
 			}
 		})
 	}
 }
 
-// write sends the queued messages until the link ends.
-func (l *link) write(ctx context.Context, to workpb.WorkerService_SessionClient) error {
+// writeRequests sends the queued messages until the link ends.
+func (l *sessionLink) writeRequests(ctx context.Context, stream workpb.WorkerService_SessionClient) error {
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-l.wake:
+		case <-l.wakeWriter:
 		}
 		// Yield first, so that other goroutines can add to the message.
 		runtime.Gosched()
-		for next := l.take(); next != nil; next = l.take() {
-			if err := send(to, next); err != nil {
+		for next := l.takeNextRequest(); next != nil; next = l.takeNextRequest() {
+			if err := sendInChunks(stream, next); err != nil {
 				l.cancel()
 				return err
 			}
@@ -143,173 +143,173 @@ func (l *link) write(ctx context.Context, to workpb.WorkerService_SessionClient)
 	}
 }
 
-// pieceBytes is the maximum size of a message to the coordinator. Leases are renewed only when a message arrives,
+// maxRequestChunkBytes is the maximum size of a message to the coordinator. Leases are renewed only when a message arrives,
 // so each message must cross a slow link within a few seconds.
-const pieceBytes = 32 << 10
+const maxRequestChunkBytes = 32 << 10
 
-// send sends a request, in pieces if it is too large for one message.
-func send(to workpb.WorkerService_SessionClient, request *workpb.SessionRequest) error {
+// sendInChunks sends a request, in pieces if it is too large for one message.
+func sendInChunks(stream workpb.WorkerService_SessionClient, request *workpb.SessionRequest) error {
 	// The cached sizes are valid, because each outcome was measured when its attempt ended.
 	size := proto.MarshalOptions{UseCachedSize: true}.Size(request)
-	if size <= pieceBytes {
-		return to.Send(request)
+	if size <= maxRequestChunkBytes {
+		return stream.Send(request)
 	}
 	rest, err := proto.Marshal(request)
 	for err == nil && len(rest) > 0 {
-		n := min(len(rest), pieceBytes)
-		err = to.Send(&workpb.SessionRequest{Piece: rest[:n], LastPiece: n == len(rest)})
+		n := min(len(rest), maxRequestChunkBytes)
+		err = stream.Send(&workpb.SessionRequest{Piece: rest[:n], LastPiece: n == len(rest)})
 		rest = rest[n:]
 	}
 	return err
 }
 
-// outcomeBytes is the approximate size limit for the outcomes in one request. It limits how long a heartbeat waits
+// maxOutcomeBytesPerRequest is the approximate size limit for the outcomes in one request. It limits how long a heartbeat waits
 // behind outcomes.
-const outcomeBytes = 512 << 10
+const maxOutcomeBytesPerRequest = 512 << 10
 
-// take removes and returns the next message; nil if nothing is queued.
-func (l *link) take() *workpb.SessionRequest {
+// takeNextRequest removes and returns the next message; nil if nothing is queued.
+func (l *sessionLink) takeNextRequest() *workpb.SessionRequest {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	next := l.unsent
+	next := l.unsentRequest
 	if next.Attach == nil && next.Credit == nil && next.Heartbeat == nil &&
 		!next.Drain && len(next.Outcomes)+len(next.Permits)+len(next.Migrated)+len(next.FlushedLogs) == 0 {
 		return nil
 	}
-	l.unsent = &workpb.SessionRequest{}
-	if l.bytes <= outcomeBytes {
-		l.bytes = 0
+	l.unsentRequest = &workpb.SessionRequest{}
+	if l.unsentOutcomeBytes <= maxOutcomeBytesPerRequest {
+		l.unsentOutcomeBytes = 0
 		return next
 	}
 	n := 0
 	bytes := 0
-	for ; n < len(next.Outcomes) && bytes < outcomeBytes; n++ {
+	for ; n < len(next.Outcomes) && bytes < maxOutcomeBytesPerRequest; n++ {
 		bytes += proto.Size(next.Outcomes[n])
 	}
-	next.Outcomes, l.unsent.Outcomes = next.Outcomes[:n], next.Outcomes[n:]
-	l.bytes -= int64(bytes)
+	next.Outcomes, l.unsentRequest.Outcomes = next.Outcomes[:n], next.Outcomes[n:]
+	l.unsentOutcomeBytes -= int64(bytes)
 	return next
 }
 
-// queue calls the function add to extend the unsent message. The next flush sends that message.
-func (l *link) queue(add func(*workpb.SessionRequest)) {
+// addToUnsentRequest calls the function add to extend the unsent message. The next flush sends that message.
+func (l *sessionLink) addToUnsentRequest(add func(*workpb.SessionRequest)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	add(l.unsent)
-	l.dirty = true
+	add(l.unsentRequest)
+	l.needsFlush = true
 }
 
 // flush wakes the writer if something was queued.
-func (l *link) flush() {
-	if l == nil || !l.dirty {
+func (l *sessionLink) flush() {
+	if l == nil || !l.needsFlush {
 		return
 	}
-	l.dirty = false
+	l.needsFlush = false
 	select {
-	case l.wake <- struct{}{}:
+	case l.wakeWriter <- struct{}{}:
 	default:
 	}
 }
 
-// received handles a message from the coordinator.
-func (a *Agent) received(l *link, r *workpb.SessionResponse) {
+// handleResponse handles a message from the coordinator.
+func (a *Agent) handleResponse(l *sessionLink, response *workpb.SessionResponse) {
 	if l != a.link {
 		return
 	}
-	a.logWarning(r.GetWarning())
-	for _, job := range r.GetJobs() {
-		a.learn(job)
+	a.logCoordinatorWarning(response.GetWarning())
+	for _, job := range response.GetJobs() {
+		a.addJobContext(job)
 	}
-	if attached := r.GetAttached(); attached != nil {
-		a.attached(attached)
+	if attached := response.GetAttached(); attached != nil {
+		a.handleAttached(attached)
 	}
-	if bans := r.GetBans(); bans != nil {
-		a.processes.SetBans(bans.GetNames())
+	if bans := response.GetBans(); bans != nil {
+		a.processPool.SetBannedUsers(bans.GetNames())
 	}
 	// Handle the stopped jobs before the grants, because a grant may belong to the retry of such a job.
-	for _, job := range r.GetStoppedJobs() {
-		a.release(job)
+	for _, job := range response.GetStoppedJobs() {
+		a.queueJobCleanup(job)
 	}
-	a.step(session.Received{Session: l.number, Response: a.decode(r)})
-	a.receivePermits(r)
-	a.receiveHolding(r)
-	for _, ended := range r.GetEndedStages() {
-		a.workers.Go(func() { a.runner.EndStage(ended.GetJob(), ended.GetStage()) })
+	a.stepSession(session.ResponseReceived{Session: l.sessionNumber, Response: a.responseFromProto(response)})
+	a.handleRatePermits(response)
+	a.handleLocalOutputOrders(response)
+	for _, ended := range response.GetEndedStages() {
+		a.goroutines.Go(func() { a.runner.EndStage(ended.GetJob(), ended.GetStage()) })
 	}
-	for _, job := range r.GetEndedJobs() {
-		a.end(job)
+	for _, job := range response.GetEndedJobs() {
+		a.endJob(job)
 	}
-	a.startCleanups()
+	a.startReadyCleanups()
 }
 
-// attached handles the coordinator's answer to an attach.
-func (a *Agent) attached(r *workpb.Attached) {
-	a.lost = lost{}
-	a.logName = r.GetLog()
-	a.config.Cluster.Attached(a.link.remote, a.logName)
-	a.log.Info("attached", "session", uint64(a.machine.Session()), "term", r.GetTerm(), "lease", r.GetLease().AsDuration(),
-		"heartbeat", r.GetHeartbeat().AsDuration(), "kept", len(r.GetKeep()), "dropped", len(r.GetDrop()),
-		"coordinator", a.link.remote, "coordinator_version", r.GetVersion())
-	a.connectStore(a.link.remote, a.link.distant, r)
+// handleAttached handles the coordinator's answer to an attach.
+func (a *Agent) handleAttached(attached *workpb.Attached) {
+	a.lastDisconnect = disconnectInfo{}
+	a.attachedLogName = attached.GetLog()
+	a.config.AttachPolicy.RecordAttach(a.link.remoteAddress, a.attachedLogName)
+	a.log.Info("attached", "session", uint64(a.sessionMachine.SessionNumber()), "term", attached.GetTerm(), "lease", attached.GetLease().AsDuration(),
+		"heartbeat", attached.GetHeartbeat().AsDuration(), "kept", len(attached.GetKeep()), "dropped", len(attached.GetDrop()),
+		"coordinator", a.link.remoteAddress, "coordinator_version", attached.GetVersion())
+	a.connectStore(a.link.remoteAddress, a.link.isOffMachine, attached)
 }
 
-// lost records why the last session ended. It is reset when the worker attaches again.
-type lost struct {
-	err      *api.Error
-	logged   []string // the messages that were logged since loggedAt
-	loggedAt time.Time
+// disconnectInfo records why the last session ended. It is reset when the worker attaches again.
+type disconnectInfo struct {
+	err                *api.Error
+	loggedMessages     []string // the messages that were logged since logWindowStartedAt
+	logWindowStartedAt time.Time
 }
 
-// repeatAfter is the minimum time between two log lines about the same problem.
-const repeatAfter = 30 * time.Second
+// logRepeatInterval is the minimum time between two log lines about the same problem.
+const logRepeatInterval = 30 * time.Second
 
-// maxLost is the maximum number of log lines about lost sessions within repeatAfter. Dropping duplicates isn't
+// maxDisconnectLogLines is the maximum number of log lines about lost sessions within logRepeatInterval. Dropping duplicates isn't
 // enough, because the messages may differ only by a port number.
-const maxLost = 5
+const maxDisconnectLogLines = 5
 
-// broken handles the end of a session. It does nothing if the worker has already started a newer session.
-func (a *Agent) broken(l *link, err error) {
+// handleLinkBroken handles the end of a session. It does nothing if the worker has already started a newer session.
+func (a *Agent) handleLinkBroken(l *sessionLink, err error) {
 	if l != a.link {
 		return
 	}
 	if err == nil {
 		err = rpc.Errorf(api.Unavailable, "the coordinator has ended the session")
 	}
-	a.lost.err = api.AsError(err)
-	why := whyBroken(a.lost.err)
-	if leader := a.lost.err.Leader; leader != "" {
-		a.config.Cluster.Redirected(l.remote, leader)
+	a.lastDisconnect.err = api.AsError(err)
+	reason := classifyLinkError(a.lastDisconnect.err)
+	if leader := a.lastDisconnect.err.Leader; leader != "" {
+		a.config.AttachPolicy.RecordRedirect(l.remoteAddress, leader)
 	}
-	message := a.lost.err.Message
-	if time.Since(a.lost.loggedAt) >= repeatAfter {
-		a.lost.logged = nil
-		a.lost.loggedAt = time.Now()
+	message := a.lastDisconnect.err.Message
+	if time.Since(a.lastDisconnect.logWindowStartedAt) >= logRepeatInterval {
+		a.lastDisconnect.loggedMessages = nil
+		a.lastDisconnect.logWindowStartedAt = time.Now()
 	}
-	isNews := !slices.Contains(a.lost.logged, message) && (why != session.Lost || len(a.lost.logged) < maxLost)
-	if why != session.Elsewhere && isNews {
-		a.lost.logged = append(a.lost.logged, message)
-		switch log := a.log.With("session", uint64(l.number), "error", message); why {
-		case session.Refused:
-			log.Warn("the coordinator refuses the worker; retrying for a limited time", "for", session.GiveUpAfter)
-		case session.RefusedPermanently:
+	shouldLog := !slices.Contains(a.lastDisconnect.loggedMessages, message) && (reason != session.BreakTransient || len(a.lastDisconnect.loggedMessages) < maxDisconnectLogLines)
+	if reason != session.BreakRedirected && shouldLog {
+		a.lastDisconnect.loggedMessages = append(a.lastDisconnect.loggedMessages, message)
+		switch log := a.log.With("session", uint64(l.sessionNumber), "error", message); reason {
+		case session.BreakRefusedTemporarily:
+			log.Warn("the coordinator refuses the worker; retrying for a limited time", "for", session.RefusalRetryTimeout)
+		case session.BreakRefusedPermanently:
 			log.Warn("the coordinator refuses the worker; exiting")
 		default:
 			log.Info("no session")
 		}
 	}
-	a.step(session.Broken{Session: l.number, Why: why})
+	a.stepSession(session.LinkBroken{Session: l.sessionNumber, Reason: reason})
 }
 
-// whyBroken classifies the error that ended a session. A name conflict is temporary, because the other worker may
+// classifyLinkError classifies the error that ended a session. A name conflict is temporary, because the other worker may
 // exit. An incompatible version or a wrong certificate is permanent.
-func whyBroken(err *api.Error) session.Break {
+func classifyLinkError(err *api.Error) session.BreakReason {
 	switch {
 	case err.Code == api.NotLeader && err.Leader != "":
-		return session.Elsewhere
+		return session.BreakRedirected
 	case err.Code == api.Invalid, err.Code == api.Forbidden:
-		return session.RefusedPermanently
+		return session.BreakRefusedPermanently
 	case err.Code == api.Conflict:
-		return session.Refused
+		return session.BreakRefusedTemporarily
 	}
-	return session.Lost
+	return session.BreakTransient
 }

@@ -16,270 +16,274 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// staleAfter is how long a process must be idle before the pool ends it to free memory for another job's batch.
-const staleAfter = 30 * time.Second
+// staleProcessIdleTime is how long a process must be idle before the pool ends it to free memory for another job's batch.
+const staleProcessIdleTime = 30 * time.Second
 
 // processPool manages the processes of programs and Python functions, and keeps them within the worker's slots and
 // GPUs. A batch reuses an idle process that runs the same step on the same GPUs. To make room for a new process,
 // the pool ends idle ones. The coordinator chooses the GPUs, and package command starts the processes. A
 // processPool is safe for concurrent use.
 //
-// A process normally ends with its step. processes_kept.go describes how it can outlive the step with --keep-warm.
+// A process normally ends with its step. processes_keep_warm.go describes how it can outlive the step with --keep-warm.
 type processPool struct {
-	slots int
-	gpus  []string
+	slotCount int
+	gpuNames  []string
 	// memoryBytes is the memory that the slots divide among them.
 	memoryBytes int64
-	// warn reports that a process did not exit cleanly, or that its files remain.
-	warn func(*workpb.JobContext, error)
+	// warnOfExitError reports that a process did not exit cleanly, or that its files remain.
+	warnOfExitError func(*workpb.JobContext, error)
 	// uploads is searched for files that the processes have written. It may be nil.
 	uploads *uploads.Uploads
 	// retainUploads is uploads.Uploads.Retain.
 	retainUploads func(job uint64) (release func() error)
 
-	mu        sync.Mutex
-	changed   sync.Cond         // signalled when a process becomes idle or ends
-	processes []*process        // the least recently used first
-	closing   []*backgroundStep // the steps that are closing in the background
-	banned    []string          // the users whose processes aren't kept
+	mu             sync.Mutex
+	processChanged sync.Cond         // signalled when a process becomes idle or ends
+	processes      []*pooledProcess  // the least recently used first
+	closingSteps   []*asyncCloseStep // the steps that are closing in the background
+	bannedUsers    []string          // the users whose processes aren't kept
 }
 
-// process is one instance of a step. It runs one batch at a time, unless the step's batches share a process.
-type process struct {
+// pooledProcess is one instance of a step. It runs one batch at a time, unless the step's batches share a process.
+type pooledProcess struct {
 	processor.Step
-	of *pooledStep
-	// lease holds all GPUs of the leases that the process serves. Other steps of the same leases may use these
+	owningStep *pooledStep
+	// leasedGPUs holds all GPUs of the leases that the process serves. Other steps of the same leases may use these
 	// GPUs too.
-	lease   needs.Devices
-	batches int // the number of running batches
-	used    time.Time
-	ending  bool
+	leasedGPUs        needs.Devices
+	runningBatchCount int // the number of running batches
+	lastUsedAt        time.Time
+	isExiting         bool
 
-	key     reuseKey    // zero if no other job may use the process
-	expiry  *time.Timer // ends a process that has outlived its step; nil while the step is open
-	evict   func()      // closes evicted, which shortens the process's time to exit; may be called repeatedly
-	evicted <-chan struct{}
+	reuseKey      processReuseKey // zero if no other job may use the process
+	keepWarmTimer *time.Timer     // ends a process that has outlived its step; nil while the step is open
+	evict         func()          // closes evicted, which shortens the process's time to exit; may be called repeatedly
+	evicted       <-chan struct{}
 
-	retained []retainedUploads // see retainingUploads
+	retainedUploads []uploadHold // see wrapToRetainUploads
 }
 
-func (x *process) idle() bool { return x.batches == 0 && !x.ending }
+func (x *pooledProcess) isIdle() bool { return x.runningBatchCount == 0 && !x.isExiting }
 
 // newProcessPool returns the pool for a worker with the given number of slots and the named GPUs.
 func newProcessPool(slots int, gpus []string) *processPool {
-	p := &processPool{slots: slots, gpus: gpus}
-	p.changed.L = &p.mu
+	p := &processPool{slotCount: slots, gpuNames: gpus}
+	p.processChanged.L = &p.mu
 	return p
 }
 
 // pooledStep is a program or a Python function of a stage.
 type pooledStep struct {
-	pool  *processPool
-	job   *workpb.JobContext
-	cpus  int
-	share needs.Share
-	// memoryBytes is the memory that the step declares for each process, or 0.
-	memoryBytes  int64
-	memoryRemedy string // see processor.Attempt
-	// slots is how many slots one process occupies. If several steps of a lease keep a process running, they
+	pool           *processPool
+	job            *workpb.JobContext
+	cpusPerProcess int
+	gpuShare       needs.Share
+	// processMemoryBytes is the memory that the step declares for each process, or 0.
+	processMemoryBytes int64
+	outOfMemoryAdvice  string // see processor.Attempt
+	// slotsPerProcess is how many slots one process occupies. If several steps of a lease keep a process running, they
 	// divide the slots for the lease's cores among them, but each occupies at least the slots for its own memory.
-	slots  float64
-	shared bool // one instance serves concurrent batches
-	make   func(gpus []string) processor.Step
+	slotsPerProcess float64
+	sharesProcess   bool // one instance serves concurrent batches
+	newProcess      func(gpus []string) processor.Step
 
-	planned *workpb.Step
-	digest  string   // identifies the planned step; empty unless its processes may be kept
-	notKept *pb.Note // explains why the job's --keep-warm doesn't apply to this step; may be nil
+	plannedStep     *workpb.Step
+	keepWarmDigest  string   // identifies the planned step; empty unless its processes may be kept
+	notKeptWarmNote *pb.Note // explains why the job's --keep-warm doesn't apply to this step; may be nil
 
-	warned sync.Once // a step warns about only one of its processes, because they usually fail alike
+	exitWarningOnce sync.Once // a step warns about only one of its processes, because they usually fail alike
 
-	logging sync.RWMutex // guards closed, and is held while a process writes to the job's log
-	closed  bool
+	logMu       sync.RWMutex // guards closed, and is held while a process writes to the job's log
+	isLogClosed bool
 }
 
-// Step returns the processor for a step of a job's stage. It calls makeStep for each process.
-func (p *processPool) Step(job *workpb.JobContext, planned *workpb.Step, makeStep func(gpus []string) processor.Step) processor.Step {
+// NewPooledStep returns the processor for a step of a job's stage. It calls newWrappedStep for each process.
+func (p *processPool) NewPooledStep(job *workpb.JobContext, planned *workpb.Step, makeStep func(gpus []string) processor.Step) processor.Step {
 	s := &pooledStep{
-		pool:  p,
-		job:   job,
-		cpus:  int(planned.GetNeeds().GetCpus()),
-		share: needs.Share(planned.GetNeeds().GetMilliGpus()),
-		make:  makeStep,
+		pool:           p,
+		job:            job,
+		cpusPerProcess: int(planned.GetNeeds().GetCpus()),
+		gpuShare:       needs.Share(planned.GetNeeds().GetMilliGpus()),
+		newProcess:     makeStep,
 
-		memoryBytes:  planned.GetNeeds().GetMemoryBytes(),
-		memoryRemedy: advice.ForProcessMemory(planned),
+		processMemoryBytes: planned.GetNeeds().GetMemoryBytes(),
+		outOfMemoryAdvice:  advice.ForProcessMemory(planned),
 	}
 	if sum := needs.Of(job.GetStage()); needs.IsWarm(planned) {
-		s.slots = float64(sum.Slots(p.slots)) / float64(max(sum.Warm, 1))
+		s.slotsPerProcess = float64(sum.Slots(p.slotCount)) / float64(max(sum.Warm, 1))
 	}
-	if s.memoryBytes > 0 {
+	if s.processMemoryBytes > 0 {
 		usable := needs.UsableMemory(p.memoryBytes, job.GetSpec().GetLimits())
-		s.slots = max(s.slots, float64(p.slots)*float64(s.memoryBytes)/float64(usable))
+		s.slotsPerProcess = max(s.slotsPerProcess, float64(p.slotCount)*float64(s.processMemoryBytes)/float64(usable))
 	}
-	inLanes := s.streams() && jobspec.SharesProcess(planned.GetPython())
-	hasNoSlot := s.slots == 0 && s.share == 0
-	s.shared = job.GetStage().GetCalls().GetShared() || inLanes || hasNoSlot
-	s.planned = planned
-	s.digest, s.notKept = digestToKeep(job, planned)
+	inLanes := s.isStream() && jobspec.SharesProcess(planned.GetPython())
+	hasNoSlot := s.slotsPerProcess == 0 && s.gpuShare == 0
+	s.sharesProcess = job.GetStage().GetCalls().GetShared() || inLanes || hasNoSlot
+	s.plannedStep = planned
+	s.keepWarmDigest, s.notKeptWarmNote = keepWarmDigest(job, planned)
 	return s
 }
 
 // Run runs a batch in a process of the step.
 func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	own := *a
+	attempt := *a
 	// Limit the process's threads. The exception is a stage's only batch, which keeps all its threads unless the
 	// step specifies its CPUs.
-	if s.cpus > 0 || !a.OnlyBatch {
-		own.Threads = min(max(s.cpus, 1), s.pool.slots)
+	if s.cpusPerProcess > 0 || !a.OnlyBatch {
+		attempt.Threads = min(max(s.cpusPerProcess, 1), s.pool.slotCount)
 	}
 	// A slot sharer is granted only one slot's memory, which must not lower the shared process's limit below --memory.
-	own.MemoryBytes = max(a.MemoryBytes, s.memoryBytes)
-	own.MemoryRemedy = s.memoryRemedy
+	attempt.MemoryBytes = max(a.MemoryBytes, s.processMemoryBytes)
+	attempt.MemoryRemedy = s.outOfMemoryAdvice
 	for i := range a.LeasedGPUs.All() {
-		if s.share > 0 && i < len(s.pool.gpus) {
-			own.GPUs = append(own.GPUs, s.pool.gpus[i])
+		if s.gpuShare > 0 && i < len(s.pool.gpuNames) {
+			attempt.GPUs = append(attempt.GPUs, s.pool.gpuNames[i])
 		}
 	}
-	if s.digest != "" {
-		own.KeepWarm = true
-		own.Log = s.whileOpen(a.Log)
+	if s.keepWarmDigest != "" {
+		attempt.KeepWarm = true
+		attempt.Log = s.muteLogAfterClose(a.Log)
 	}
-	if s.notKept != nil && a.Note != nil {
-		a.Note(s.notKept)
+	if s.notKeptWarmNote != nil && a.Note != nil {
+		a.Note(s.notKeptWarmNote)
 	}
-	x, err := s.acquire(ctx, &own)
+	process, err := s.acquireProcess(ctx, &attempt)
 	if err != nil {
 		return err
 	}
-	defer s.pool.release(x)
-	own.Shutdown.Evicted = x.evicted
-	if own.KeepWarm {
-		own.Programs = s.retainingUploads(x, a.Programs)
+	defer s.pool.releaseProcess(process)
+	attempt.Shutdown.Evicted = process.evicted
+	if attempt.KeepWarm {
+		attempt.Programs = s.wrapToRetainUploads(process, a.Programs)
 	}
-	err = x.Run(ctx, &own, in, out)
-	s.warnOfWrittenFiles(x, a)
+	err = process.Run(ctx, &attempt, in, out)
+	s.warnOfWrittenFiles(process, a)
 	if err != nil || a.Calls.Report().Failure != nil {
-		s.pool.forbidReuse(x)
+		s.pool.forbidReuse(process)
 	}
 	return err
 }
 
-// acquire finds a process for an attempt, or makes room for a new process. If a GPU is full, acquire waits. A GPU
+// acquireProcess finds a process for an attempt, or makes room for a new process. If a GPU is full, acquire waits. A GPU
 // can be full because the coordinator leases it again as soon as it has revoked a lease, while the revoked lease's
 // process is still ending. Waiting for other processes doesn't count against the attempt's timeouts.
-func (s *pooledStep) acquire(ctx context.Context, a *processor.Attempt) (*process, error) {
+func (s *pooledStep) acquireProcess(ctx context.Context, a *processor.Attempt) (*pooledProcess, error) {
 	p := s.pool
 	key := s.reuseKey(a)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	var victims []*process
+	var victims []*pooledProcess
 	for ctx.Err() == nil {
-		for _, x := range slices.Backward(p.processes) {
-			if x.of == s && x.lease == a.LeasedGPUs && (x.idle() || s.shared && !x.ending) {
-				x.batches++
-				return x, nil
+		for _, process := range slices.Backward(p.processes) {
+			if process.owningStep == s && process.leasedGPUs == a.LeasedGPUs && (process.isIdle() || s.sharesProcess && !process.isExiting) {
+				process.runningBatchCount++
+				return process, nil
 			}
 		}
-		if x := s.adopt(key, a); x != nil {
-			return x, nil
+		if process := s.tryAdoptProcess(key, a); process != nil {
+			return process, nil
 		}
-		switch victim, gpuFull := s.inTheWay(a.LeasedGPUs); {
+		switch victim, gpuFull := s.findEvictionVictim(a.LeasedGPUs); {
 		case victim != nil:
-			victims = append(victims, p.end(func(x *process) bool { return x == victim })...)
-		case gpuFull || p.hasAny(victims):
-			p.evictKept(s.job, func(x *process) bool { return slices.Contains(victims, x) || gpuFull && x.lease&a.LeasedGPUs != 0 })
+			victims = append(victims, p.endIdleMatching(func(process *pooledProcess) bool { return process == victim })...)
+		case gpuFull || p.containsAny(victims):
+			p.evictBlockingWarmProcesses(s.job, func(process *pooledProcess) bool {
+				return slices.Contains(victims, process) || gpuFull && process.leasedGPUs&a.LeasedGPUs != 0
+			})
 			release := awake.Hold(ctx)
-			p.wait(ctx)
+			p.awaitChange(ctx)
 			release()
 		default:
 			evicted := make(chan struct{})
-			x := &process{
-				Step: s.make(a.GPUs), of: s, lease: a.LeasedGPUs, batches: 1, key: key,
+			process := &pooledProcess{
+				Step: s.newProcess(a.GPUs), owningStep: s, leasedGPUs: a.LeasedGPUs, runningBatchCount: 1, reuseKey: key,
 				evicted: evicted, evict: sync.OnceFunc(func() { close(evicted) }),
 			}
-			p.processes = append(p.processes, x)
-			return x, nil
+			p.processes = append(p.processes, process)
+			return process, nil
 		}
 	}
 	return nil, context.Cause(ctx)
 }
 
-// inTheWay returns an idle process that must end before the step can start a new process. It returns nil if there
+// findEvictionVictim returns an idle process that must end before the step can start a new process. It returns nil if there
 // is none. It also reports whether one of the lease's GPUs lacks room.
-func (s *pooledStep) inTheWay(lease needs.Devices) (victim *process, gpuFull bool) {
+func (s *pooledStep) findEvictionVictim(gpus needs.Devices) (victim *pooledProcess, gpuFull bool) {
 	var used, staying needs.Usage
-	slots := s.slots
-	for _, x := range s.pool.processes {
-		used.Add(x.lease, x.of.share)
-		if !x.ending {
-			slots += x.of.slots
-			staying.Add(x.lease, x.of.share)
+	slots := s.slotsPerProcess
+	for _, process := range s.pool.processes {
+		used.Add(process.leasedGPUs, process.owningStep.gpuShare)
+		if !process.isExiting {
+			slots += process.owningStep.slotsPerProcess
+			staying.Add(process.leasedGPUs, process.owningStep.gpuShare)
 		}
 	}
-	const inexact = 1e-6
-	full := staying.Lacking(lease, s.share)
-	crowded := s.slots > 0 && slots > float64(s.pool.slots)+inexact
-	for _, x := range s.pool.processes {
-		holdsSlot := x.of.slots > 0 && !x.of.streams()
-		helps := crowded && holdsSlot && (x.expiry != nil || !s.worksWith(x, lease))
-		if full != 0 {
-			helps = x.of.share > 0 && x.lease&full != 0
+	const epsilon = 1e-6
+	fullGPUs := staying.Lacking(gpus, s.gpuShare)
+	lacksSlots := s.slotsPerProcess > 0 && slots > float64(s.pool.slotCount)+epsilon
+	for _, process := range s.pool.processes {
+		holdsSlot := process.owningStep.slotsPerProcess > 0 && !process.owningStep.isStream()
+		freesCapacity := lacksSlots && holdsSlot && (process.keepWarmTimer != nil || !s.runsTogetherWith(process, gpus))
+		if fullGPUs != 0 {
+			freesCapacity = process.owningStep.gpuShare > 0 && process.leasedGPUs&fullGPUs != 0
 		}
-		if x.idle() && helps && (victim == nil || s.spares(victim) && !s.spares(x)) {
-			victim = x
+		if process.isIdle() && freesCapacity && (victim == nil || s.prefersToKeep(victim) && !s.prefersToKeep(process)) {
+			victim = process
 		}
 	}
-	return victim, used.Lacking(lease, s.share) != 0
+	return victim, used.Lacking(gpus, s.gpuShare) != 0
 }
 
-// worksWith reports whether process x runs together with step s. This is true if x serves the same leases as s, or
+// runsTogetherWith reports whether process x runs together with step s. This is true if x serves the same leases as s, or
 // if x belongs to another stage of the same pipeline.
-func (s *pooledStep) worksWith(x *process, lease needs.Devices) bool {
-	if x.of.job == s.job {
-		return x.lease == lease
+func (s *pooledStep) runsTogetherWith(process *pooledProcess, gpus needs.Devices) bool {
+	if process.owningStep.job == s.job {
+		return process.leasedGPUs == gpus
 	}
-	inPipeline := x.of.job.GetStage().GetFeeds() || s.job.GetStage().GetFeeds()
-	return inPipeline && x.of.job.GetJob() == s.job.GetJob()
+	inPipeline := process.owningStep.job.GetStage().GetFeeds() || s.job.GetStage().GetFeeds()
+	return inPipeline && process.owningStep.job.GetJob() == s.job.GetJob()
 }
 
-// spares reports whether the pool should prefer to keep the idle process x, because x probably belongs to a
+// prefersToKeep reports whether the pool should prefer to keep the idle process x, because x probably belongs to a
 // running lease.
-func (s *pooledStep) spares(x *process) bool { return x.of.job == s.job || x.of.streams() }
+func (s *pooledStep) prefersToKeep(process *pooledProcess) bool {
+	return process.owningStep.job == s.job || process.owningStep.isStream()
+}
 
-// streams reports whether the step belongs to a stream. A stream holds its slot even while no records arrive.
-func (s *pooledStep) streams() bool { return s.job.GetStage().GetCut().GetSerial() }
+// isStream reports whether the step belongs to a stream. A stream holds its slot even while no records arrive.
+func (s *pooledStep) isStream() bool { return s.job.GetStage().GetCut().GetSerial() }
 
-// wait waits for a change, or for the end of ctx. The caller holds the mutex.
-func (p *processPool) wait(ctx context.Context) {
+// awaitChange waits for a change, or for the end of ctx. The caller holds the mutex.
+func (p *processPool) awaitChange(ctx context.Context) {
 	defer context.AfterFunc(ctx, func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		p.changed.Broadcast()
+		p.processChanged.Broadcast()
 	})()
-	p.changed.Wait()
+	p.processChanged.Wait()
 }
 
-func (p *processPool) release(x *process) {
+func (p *processPool) releaseProcess(x *pooledProcess) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	x.batches--
-	x.used = time.Now()
-	p.processes = append(slices.DeleteFunc(p.processes, func(y *process) bool { return y == x }), x)
-	p.changed.Broadcast()
+	x.runningBatchCount--
+	x.lastUsedAt = time.Now()
+	p.processes = append(slices.DeleteFunc(p.processes, func(y *pooledProcess) bool { return y == x }), x)
+	p.processChanged.Broadcast()
 }
 
-// EndStale is called before a batch of the given job starts. It ends the processes of other jobs that have been
-// idle for staleAfter, such as the processes of a paused job. It spares those that the job might reuse.
-func (p *processPool) EndStale(ctx context.Context, job *workpb.JobContext, now time.Time) {
+// EndStaleProcesses is called before a batch of the given job starts. It ends the processes of other jobs that have been
+// idle for staleProcessIdleTime, such as the processes of a paused job. It spares those that the job might reuse.
+func (p *processPool) EndStaleProcesses(ctx context.Context, job *workpb.JobContext, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	ended := p.end(func(x *process) bool {
-		stale := !x.of.streams() && now.Sub(x.used) > staleAfter
-		return x.of.job.GetJob() != job.GetJob() && stale && !x.mayServe(job)
+	ended := p.endIdleMatching(func(x *pooledProcess) bool {
+		stale := !x.owningStep.isStream() && now.Sub(x.lastUsedAt) > staleProcessIdleTime
+		return x.owningStep.job.GetJob() != job.GetJob() && stale && !x.mayBeAdoptedBy(job)
 	})
-	p.evictKept(job, func(x *process) bool { return slices.Contains(ended, x) })
-	for p.hasAny(ended) && ctx.Err() == nil {
-		p.wait(ctx)
+	p.evictBlockingWarmProcesses(job, func(x *pooledProcess) bool { return slices.Contains(ended, x) })
+	for p.containsAny(ended) && ctx.Err() == nil {
+		p.awaitChange(ctx)
 	}
 }
 
@@ -289,11 +293,11 @@ func (s *pooledStep) Close() error {
 	p := s.pool
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	s.keep()
-	p.endBanned()
-	p.end(func(x *process) bool { return x.of == s && !x.reusable() })
-	for slices.ContainsFunc(p.processes, func(x *process) bool { return x.of == s && x.ending }) {
-		p.changed.Wait()
+	s.startKeepWarmTimers()
+	p.evictBannedProcesses()
+	p.endIdleMatching(func(process *pooledProcess) bool { return process.owningStep == s && !process.isReusable() })
+	for slices.ContainsFunc(p.processes, func(process *pooledProcess) bool { return process.owningStep == s && process.isExiting }) {
+		p.processChanged.Wait()
 	}
 	return nil
 }
@@ -301,10 +305,10 @@ func (s *pooledStep) Close() error {
 // Close ends the processes that were kept for later jobs, and waits for all processes to exit. Close must have been
 // called on all steps.
 func (p *processPool) Close() {
-	p.EndIdle()
+	p.EndIdleProcesses()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for len(p.closing) > 0 || slices.ContainsFunc(p.processes, func(x *process) bool { return x.ending }) {
-		p.changed.Wait()
+	for len(p.closingSteps) > 0 || slices.ContainsFunc(p.processes, func(x *pooledProcess) bool { return x.isExiting }) {
+		p.processChanged.Wait()
 	}
 }

@@ -3,7 +3,7 @@ package agent
 // An idle process may spend protocol.ExitGrace in its exit handlers, so processes always exit in the background and
 // concurrently. Only three things wait for a process: a batch that needs its room, the cleanup of its job, and the
 // worker's own exit. In particular, an attempt that closes steps doesn't wait, because a cancelled attempt must
-// return within stopWithin.
+// return within attemptStopTimeout.
 
 import (
 	"errors"
@@ -14,84 +14,84 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// end begins to end all idle processes that match, and returns them. Each stays in the pool until it has exited.
+// endIdleMatching begins to end all idle processes that match, and returns them. Each stays in the pool until it has exited.
 // The caller holds the mutex.
-func (p *processPool) end(match func(*process) bool) (ended []*process) {
+func (p *processPool) endIdleMatching(match func(*pooledProcess) bool) (ended []*pooledProcess) {
 	for _, x := range p.processes {
-		if x.idle() && match(x) {
-			x.ending = true
-			x.cancelExpiry()
+		if x.isIdle() && match(x) {
+			x.isExiting = true
+			x.stopKeepWarmTimer()
 			ended = append(ended, x)
-			go p.remove(x)
+			go p.closeAndRemove(x)
 		}
 	}
 	return ended
 }
 
-func (p *processPool) remove(x *process) {
+func (p *processPool) closeAndRemove(x *pooledProcess) {
 	if err := x.Close(); err != nil {
-		x.of.warned.Do(func() { p.warn(x.of.job, err) })
+		x.owningStep.exitWarningOnce.Do(func() { p.warnOfExitError(x.owningStep.job, err) })
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.processes = slices.DeleteFunc(p.processes, func(y *process) bool { return y == x })
-	p.changed.Broadcast()
+	p.processes = slices.DeleteFunc(p.processes, func(y *pooledProcess) bool { return y == x })
+	p.processChanged.Broadcast()
 }
 
-// hasAny reports whether any of the given processes has yet to exit. The caller holds the mutex.
-func (p *processPool) hasAny(list []*process) bool {
-	return slices.ContainsFunc(list, func(x *process) bool { return slices.Contains(p.processes, x) })
+// containsAny reports whether any of the given processes has yet to exit. The caller holds the mutex.
+func (p *processPool) containsAny(list []*pooledProcess) bool {
+	return slices.ContainsFunc(list, func(x *pooledProcess) bool { return slices.Contains(p.processes, x) })
 }
 
-// EndIdle begins to end all idle processes.
-func (p *processPool) EndIdle() {
+// EndIdleProcesses begins to end all idle processes.
+func (p *processPool) EndIdleProcesses() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.end(func(*process) bool { return true })
+	p.endIdleMatching(func(*pooledProcess) bool { return true })
 }
 
-// backgroundStep wraps a step that keeps processes, so that closing it doesn't block.
-type backgroundStep struct {
+// asyncCloseStep wraps a step that keeps processes, so that closing it doesn't block.
+type asyncCloseStep struct {
 	processor.Step
 	pool *processPool
 	job  *workpb.JobContext
 }
 
-// Close begins to close the step. AwaitSteps waits for the result.
-func (s *backgroundStep) Close() error {
+// Close begins to close the step. AwaitStepsClosed waits for the result.
+func (s *asyncCloseStep) Close() error {
 	p := s.pool
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.closing = append(p.closing, s)
+	p.closingSteps = append(p.closingSteps, s)
 	go func() {
 		if err := s.Step.Close(); err != nil {
-			p.warn(s.job, err)
+			p.warnOfExitError(s.job, err)
 		}
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		p.closing = slices.DeleteFunc(p.closing, func(other *backgroundStep) bool { return other == s })
-		p.changed.Broadcast()
+		p.closingSteps = slices.DeleteFunc(p.closingSteps, func(other *asyncCloseStep) bool { return other == s })
+		p.processChanged.Broadcast()
 	}()
 	return nil
 }
 
-// AwaitSteps waits until the processes of a job's closed steps have exited, unless they are kept warm.
-func (p *processPool) AwaitSteps(job uint64) {
+// AwaitStepsClosed waits until the processes of a job's closed steps have exited, unless they are kept warm.
+func (p *processPool) AwaitStepsClosed(job uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for slices.ContainsFunc(p.closing, func(s *backgroundStep) bool { return s.job.GetJob() == job }) {
-		p.changed.Wait()
+	for slices.ContainsFunc(p.closingSteps, func(s *asyncCloseStep) bool { return s.job.GetJob() == job }) {
+		p.processChanged.Wait()
 	}
 }
 
-// warnOfExit reports an error from ending a process. The error can't become part of the job's status, because the
+// warnOfProcessExit reports an error from ending a process. The error can't become part of the job's status, because the
 // process's batches have already been reported.
-func (a *Agent) warnOfExit(job *workpb.JobContext, err error) {
+func (a *Agent) warnOfProcessExit(job *workpb.JobContext, err error) {
 	switch {
 	case !errors.Is(err, command.ErrUncleanExit):
 		a.log.Warn("cleaning up after a program failed", "job", job.GetJobId(), "error", err)
-	case a.config.UncleanExit != nil:
-		a.config.UncleanExit(err)
+	case a.config.OnUncleanExit != nil:
+		a.config.OnUncleanExit(err)
 	default:
 		a.log.Warn("a program did not exit cleanly", "job", job.GetJobId(), "error", err)
 	}

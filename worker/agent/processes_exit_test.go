@@ -11,47 +11,47 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// slowExits has two idle processes of job 1, which share a GPU and exit only when finish is closed.
-type slowExits struct {
-	*poolWatcher
-	steps   []*pooledStep
-	exiting atomic.Int32
-	finish  chan struct{}
+// slowExitFixture has two idle processes of job 1, which share a GPU and exit only when finish is closed.
+type slowExitFixture struct {
+	*poolFixture
+	steps        []*pooledStep
+	exitingCount atomic.Int32
+	allowExit    chan struct{}
 }
 
-func newSlowExits(t *testing.T) *slowExits {
-	w := &slowExits{poolWatcher: &poolWatcher{T: t, pool: newProcessPool(2, []string{"a"})}, finish: make(chan struct{})}
+func newSlowExitFixture(t *testing.T) *slowExitFixture {
+	w := &slowExitFixture{poolFixture: &poolFixture{T: t, pool: newProcessPool(2, []string{"a"})}, allowExit: make(chan struct{})}
 	for range 2 {
-		s := w.step(1, 500).(*pooledStep)
-		s.make = func([]string) processor.Step { return fakeProcess{func() { w.exiting.Add(1); <-w.finish }} }
-		w.run(s, 1, func() {})
+		s := w.newPythonStep(1, 500).(*pooledStep)
+		s.newProcess = func([]string) processor.Step { return fakeProcess{func() { w.exitingCount.Add(1); <-w.allowExit }} }
+		w.runBatch(s, 1, func() {})
 		w.steps = append(w.steps, s)
 	}
 	return w
 }
 
-func (w *slowExits) finishBoth() {
+func (w *slowExitFixture) completeBothExits() {
 	w.Helper()
 	synctest.Wait()
-	if n := w.exiting.Load(); n != 2 {
+	if n := w.exitingCount.Load(); n != 2 {
 		w.Errorf("%d processes are exiting at once, want 2", n)
 	}
-	close(w.finish)
+	close(w.allowExit)
 	synctest.Wait()
 }
 
-func TestWaitingForExitsSuspendsTheTimeout(t *testing.T) {
+func TestProcessExit_WaitSuspendsBatchTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newSlowExits(t)
+		w := newSlowExitFixture(t)
 		ctx, stop := awake.WithTimeout(awake.WithHolds(t.Context()), time.Second, nil)
 		defer stop()
 		ran := make(chan error, 1)
 		go func() {
-			ran <- w.step(2, 1000).Run(ctx, &processor.Attempt{LeasedGPUs: 1, Last: func() {}}, processor.Input{}, nil)
+			ran <- w.newPythonStep(2, 1000).Run(ctx, &processor.Attempt{LeasedGPUs: 1, Last: func() {}}, processor.Input{}, nil)
 		}()
 		<-time.After(time.Minute)
-		w.want("")
-		w.finishBoth()
+		w.expectEvents("")
+		w.completeBothExits()
 		if err := <-ran; err != nil || ctx.Err() != nil {
 			t.Errorf("the batch returned %v, and its context has %v", err, ctx.Err())
 		}
@@ -59,34 +59,34 @@ func TestWaitingForExitsSuspendsTheTimeout(t *testing.T) {
 	})
 }
 
-func TestACancelledBatchDoesNotWaitForExits(t *testing.T) {
+func TestProcessExit_DoesNotBlockCancelledBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newSlowExits(t)
+		w := newSlowExitFixture(t)
 		ctx, stop := context.WithTimeout(t.Context(), time.Second)
 		defer stop()
-		other := w.step(2, 0).(*pooledStep)
+		other := w.newPythonStep(2, 0).(*pooledStep)
 		if err := other.Run(ctx, &processor.Attempt{}, processor.Input{}, nil); err == nil {
 			t.Error("the batch ran without a free slot")
 		}
-		w.pool.EndStale(ctx, other.job, time.Now().Add(2*staleAfter))
-		w.finishBoth()
+		w.pool.EndStaleProcesses(ctx, other.job, time.Now().Add(2*staleProcessIdleTime))
+		w.completeBothExits()
 	})
 }
 
-func TestOnlyTheirOwnJobWaitsForExits(t *testing.T) {
+func TestProcessExit_BlocksOnlyOwnJobCleanup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newSlowExits(t)
+		w := newSlowExitFixture(t)
 		for _, s := range w.steps {
-			_ = (&backgroundStep{Step: s, pool: w.pool, job: s.job}).Close()
+			_ = (&asyncCloseStep{Step: s, pool: w.pool, job: s.job}).Close()
 		}
 		var returned atomic.Bool
-		go func() { w.pool.AwaitSteps(1); returned.Store(true) }()
+		go func() { w.pool.AwaitStepsClosed(1); returned.Store(true) }()
 		synctest.Wait()
-		w.run(w.step(2, 0), 0, func() {})
-		w.pool.AwaitSteps(2)
+		w.runBatch(w.newPythonStep(2, 0), 0, func() {})
+		w.pool.AwaitStepsClosed(2)
 		if returned.Load() {
 			t.Error("the job did not wait for its processes")
 		}
-		w.finishBoth()
+		w.completeBothExits()
 	})
 }

@@ -22,29 +22,29 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// checkUser refuses a job if the worker doesn't serve the job's user.
-func (a *Agent) checkUser(job *workpb.JobContext) error {
-	if users := a.config.OnlyFor; len(users) > 0 && !slices.Contains(users, job.GetUser()) {
+// checkServesUser refuses a job if the worker doesn't serve the job's user.
+func (a *Agent) checkServesUser(job *workpb.JobContext) error {
+	if users := a.config.OnlyForUsers; len(users) > 0 && !slices.Contains(users, job.GetUser()) {
 		return processor.Ineligible("this worker is only for %s, and the job belongs to %s (--only-for)", strings.Join(users, ", "), job.GetUser())
 	}
 	return nil
 }
 
-// offered returns the programs that at least one user may run.
-func (a *Agent) offered() command.Allowed {
+// offeredCommands returns the programs that at least one user may run.
+func (a *Agent) offeredCommands() command.Allowed {
 	if a.config.Owner != "" {
 		return command.Allowed{command.Any}
 	}
 	return a.config.AllowCommands
 }
 
-// allowedFor returns the programs that a job may run. If the worker has an owner and AllowCommands is empty, it
+// commandsAllowedForJob returns the programs that a job may run. If the worker has an owner and AllowCommands is empty, it
 // returns an error for the jobs of all other users. This error also blocks their Python functions, because such a
 // worker may lack a sandbox.
-func (a *Agent) allowedFor(job *workpb.JobContext) (command.Allowed, error) {
+func (a *Agent) commandsAllowedForJob(job *workpb.JobContext) (command.Allowed, error) {
 	switch c := &a.config; {
 	case c.Owner == "" || c.Owner == job.GetUser():
-		return a.offered(), nil
+		return a.offeredCommands(), nil
 	case len(c.AllowCommands) == 0:
 		return nil, processor.Ineligible("only %s may run programs on this worker, and the job belongs to %s (--allow-command allows programs for all users)", c.Owner, job.GetUser())
 	default:
@@ -52,37 +52,37 @@ func (a *Agent) allowedFor(job *workpb.JobContext) (command.Allowed, error) {
 	}
 }
 
-// makeCommand makes the step of a program, if this worker allows it.
-func (a *Agent) makeCommand(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
-	allowed, err := a.allowedFor(job)
+// newCommandStep makes the step of a program, if this worker allows it.
+func (a *Agent) newCommandStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
+	allowed, err := a.commandsAllowedForJob(job)
 	if err != nil {
 		return nil, err
 	}
-	if err := allowed.Check(step.GetCommand(), slices.ContainsFunc(job.GetUploads(), jobspec.IsWorkDirUpload), a.box); err != nil {
+	if err := allowed.Check(step.GetCommand(), slices.ContainsFunc(job.GetUploads(), jobspec.IsWorkDirUpload), a.sandbox); err != nil {
 		return nil, err
 	}
-	pooled := a.processes.Step(job, step, func(gpus []string) processor.Step {
-		return command.New(step.GetCommand(), a.box.For(job.GetUser(), gpus))
+	pooled := a.processPool.NewPooledStep(job, step, func(gpus []string) processor.Step {
+		return command.New(step.GetCommand(), a.sandbox.For(job.GetUser(), gpus))
 	})
-	return a.withEnvironment(pooled, job, step.GetCommand().GetOptions().GetEnv()), nil
+	return a.withDefaultEnv(pooled, job, step.GetCommand().GetOptions().GetEnv()), nil
 }
 
-// makePython makes the step of a Python function.
-func (a *Agent) makePython(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
-	function, err := a.allowedPython(job, step.GetPython())
+// newPythonStep makes the step of a Python function.
+func (a *Agent) newPythonStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
+	function, err := a.resolveAllowedPython(job, step.GetPython())
 	if err != nil {
 		return nil, err
 	}
-	pooled := a.processes.Step(job, step, func(gpus []string) processor.Step {
-		return python.New(function, a.box.For(job.GetUser(), gpus))
+	pooled := a.processPool.NewPooledStep(job, step, func(gpus []string) processor.Step {
+		return python.New(function, a.sandbox.For(job.GetUser(), gpus))
 	})
-	return a.withEnvironment(pooled, job, function.GetOptions().GetEnv()), nil
+	return a.withDefaultEnv(pooled, job, function.GetOptions().GetEnv()), nil
 }
 
-// isAsync asks Python whether a stage's function is async. Python runs with the same permissions and sandbox as
+// detectAsyncFunction asks Python whether a stage's function is async. Python runs with the same permissions and sandbox as
 // for the function's calls.
-func (a *Agent) isAsync(ctx context.Context, job *workpb.JobContext, s *pb.Stage) (bool, error) {
-	function, err := a.allowedPython(job, &workpb.PythonStep{Function: s.GetPython(), Options: jobspec.PythonOptionsOf(job.GetSpec(), s)})
+func (a *Agent) detectAsyncFunction(ctx context.Context, job *workpb.JobContext, s *pb.Stage) (bool, error) {
+	function, err := a.resolveAllowedPython(job, &workpb.PythonStep{Function: s.GetPython(), Options: jobspec.PythonOptionsOf(job.GetSpec(), s)})
 	if err != nil {
 		return false, err
 	}
@@ -90,36 +90,36 @@ func (a *Agent) isAsync(ctx context.Context, job *workpb.JobContext, s *pb.Stage
 		return false, nil
 	}
 	// In `run`, the client has already inspected the module, so try to use its result.
-	if _, name, _ := jobspec.SplitPython(s.GetPython()); a.config.SingleUser {
+	if _, name, _ := jobspec.SplitPython(s.GetPython()); a.config.IsSingleUser {
 		if kind := outline.Of(function.GetOptions().GetModule()).Names[name]; kind == outline.Plain || kind == outline.Async {
 			return kind == outline.Async, nil
 		}
 	}
-	trial := a.runner.Trial(job)
-	trial.DefaultEnv = a.config.Environment.defaults(job)
-	trial.OnCluster = !a.config.SingleUser
+	trial := a.runner.NewTrialAttempt(job)
+	trial.DefaultEnv = a.config.Environment.defaultVariables(job)
+	trial.OnCluster = !a.config.IsSingleUser
 	trial.Programs = a.runner.Uploads.Of(ctx, job).Programs
 	trial.ModuleRoot = a.runner.Uploads.Of(ctx, job).ModuleRoot
-	trial.TempDir = func() (string, error) { return a.temp.Path(), nil }
+	trial.TempDir = func() (string, error) { return a.tempFolder.Path(), nil }
 	trial.Status = func(string) {}
 	trial.Count = func(string, int64) {}
 	mayRunHere := s.GetGpus() == 0 && s.GetMemoryBytes() == 0 && len(s.GetLabels()) == 0
-	return python.IsAsync(ctx, trial, function, a.box.For(job.GetUser(), nil), mayRunHere)
+	return python.IsAsync(ctx, trial, function, a.sandbox.For(job.GetUser(), nil), mayRunHere)
 }
 
-// allowedPython returns a Python step with its interpreter filled in. It fails unless this worker has the step's
+// resolveAllowedPython returns a Python step with its interpreter filled in. It fails unless this worker has the step's
 // environment, or allows the step's interpreter.
-func (a *Agent) allowedPython(job *workpb.JobContext, function *workpb.PythonStep) (*workpb.PythonStep, error) {
-	allowed, err := a.allowedFor(job)
+func (a *Agent) resolveAllowedPython(job *workpb.JobContext, function *workpb.PythonStep) (*workpb.PythonStep, error) {
+	allowed, err := a.commandsAllowedForJob(job)
 	if err != nil {
 		return nil, err
 	}
 	name := function.GetOptions().GetEnvironment()
 	if name == "" && function.GetOptions().GetInterpreter() == "" && a.hasDefaultPython() {
-		name = defaultEnvironment
+		name = defaultPythonEnvName
 	}
 	if name != "" {
-		env, ok := a.pythons[name]
+		env, ok := a.pythonEnvsByName[name]
 		if !ok {
 			return nil, processor.Ineligible("this worker has no Python environment %q (see its --python-env)", name)
 		}
@@ -132,37 +132,37 @@ func (a *Agent) allowedPython(job *workpb.JobContext, function *workpb.PythonSte
 	// A function can run any code, so restricting its variables would protect nothing. However, a job may name any
 	// allowed program as its interpreter, and must not get to run wc, for example, with LD_PRELOAD.
 	checked := python.Command(function)
-	if name != "" || pythonProgram.MatchString(filepath.Base(command.Program(checked))) {
+	if name != "" || pythonInterpreterPattern.MatchString(filepath.Base(command.Program(checked))) {
 		checked.Options.Env = nil
 	}
-	return function, allowed.Check(checked, false, a.box)
+	return function, allowed.Check(checked, false, a.sandbox)
 }
 
-// pythonProgram matches the file names of Python interpreters, such as python3.13t.
-var pythonProgram = regexp.MustCompile(`^(python|pypy)([0-9.]+t?)?$`)
+// pythonInterpreterPattern matches the file names of Python interpreters, such as python3.13t.
+var pythonInterpreterPattern = regexp.MustCompile(`^(python|pypy)([0-9.]+t?)?$`)
 
-// defaultEnvironment is the name of the Python environment for functions that choose none.
-const defaultEnvironment = "default"
+// defaultPythonEnvName is the name of the Python environment for functions that choose none.
+const defaultPythonEnvName = "default"
 
 func (a *Agent) hasDefaultPython() bool {
-	_, has := a.pythons[defaultEnvironment]
+	_, has := a.pythonEnvsByName[defaultPythonEnvName]
 	return has
 }
 
-// findPythons inspects the worker's Python environments. If the worker confines programs, it refuses an environment
+// inspectPythonEnvs inspects the worker's Python environments. If the worker confines programs, it refuses an environment
 // that a job could change.
-func (a *Agent) findPythons() error {
-	checkPath := a.config.Roots.CheckUnwritable
-	if a.config.Programs == nil {
+func (a *Agent) inspectPythonEnvs() error {
+	checkPath := a.config.DataRoots.CheckUnwritable
+	if a.config.Sandbox == nil {
 		checkPath = func(string) error { return nil }
 	}
-	a.pythons = map[string]python.Environment{}
+	a.pythonEnvsByName = map[string]python.Environment{}
 	for name, path := range a.config.PythonEnvs {
 		env, err := python.Inspect(path, checkPath)
 		if err != nil {
 			return fmt.Errorf("--python-env %s=%s: %w", name, path, err)
 		}
-		a.pythons[name] = env
+		a.pythonEnvsByName[name] = env
 		a.log.Info("Python environment", "name", name, "version", env.Version)
 	}
 	return nil
@@ -171,13 +171,13 @@ func (a *Agent) findPythons() error {
 // programPaths returns the files and folders of the Python environments, of their installer, and of the allowed
 // programs that are given as paths. It leaves out any path that a job could replace with a symbolic link.
 func (a *Agent) programPaths() (paths []string) {
-	for _, name := range slices.Sorted(maps.Keys(a.pythons)) {
-		paths = append(paths, a.pythons[name].Paths...)
+	for _, name := range slices.Sorted(maps.Keys(a.pythonEnvsByName)) {
+		paths = append(paths, a.pythonEnvsByName[name].Paths...)
 	}
 	if installer, err := exec.LookPath(python.Installer); err == nil {
 		paths = append(paths, installer)
 	}
 	return slices.DeleteFunc(append(paths, a.config.AllowCommands...), func(path string) bool {
-		return filepath.Base(path) == path || a.config.Roots.CheckFixed(path) != nil
+		return filepath.Base(path) == path || a.config.DataRoots.CheckFixed(path) != nil
 	})
 }

@@ -27,7 +27,7 @@ stdlib() { mkdir -p "$1"; ln -s "$LIBRARY"/* "$1"; rm "$1/encodings"; plant "$1/
 program() { mkdir -p "$(dirname "$1")"; printf '#!/bin/sh\n: >"%s/ran"\n' "$PWD" >"$1"; chmod +x "$1"; }
 `
 
-func TestPythonEnvironmentThatJobsCanChangeIsRefused(t *testing.T) {
+func TestAccessControl_RefusesJobWritablePythonEnv(t *testing.T) {
 	out, err := exec.Command("python3", "-c", "import os, sys; print(sys.executable); print(os.path.dirname(os.__file__))").Output()
 	if err != nil {
 		t.Skipf("SKIPPED: Python doesn't run: %v", err)
@@ -68,8 +68,8 @@ func TestPythonEnvironmentThatJobsCanChangeIsRefused(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer data.Close()
-			a := &Agent{log: slog.New(slog.DiscardHandler), config: Config{Roots: data, Programs: &box.Config{}, PythonEnvs: map[string]string{"default": dir + "/venv"}}}
-			err = a.findPythons()
+			a := &Agent{log: slog.New(slog.DiscardHandler), config: Config{DataRoots: data, Sandbox: &box.Config{}, PythonEnvs: map[string]string{"default": dir + "/venv"}}}
+			err = a.inspectPythonEnvs()
 			if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
 				t.Errorf("got %v, want %q", err, c.want)
 			}
@@ -80,17 +80,17 @@ func TestPythonEnvironmentThatJobsCanChangeIsRefused(t *testing.T) {
 	}
 }
 
-func TestAllowedPython_LetsOnlyRealInterpretersSetAnyVariable(t *testing.T) {
+func TestAccessControl_AllowsAnyVariableOnlyForPython(t *testing.T) {
 	a := &Agent{
-		config:  Config{AllowCommands: []string{"wc", "python3-config", "python3", "/opt/bin/python3.12"}},
-		pythons: map[string]python.Environment{defaultEnvironment: {Interpreter: "/opt/wrapper"}},
-		box:     &box.Box{},
+		config:           Config{AllowCommands: []string{"wc", "python3-config", "python3", "/opt/bin/python3.12"}},
+		pythonEnvsByName: map[string]python.Environment{defaultPythonEnvName: {Interpreter: "/opt/wrapper"}},
+		sandbox:          &box.Box{},
 	}
 	for interpreter, want := range map[string]bool{
 		"": true, "python3": true, "/opt/bin/python3.12": true, "wc": false, "python3-config": false, "/data/python3": false,
 	} {
 		options := &pb.PythonOptions{Interpreter: interpreter, Env: map[string]string{"HF_TOKEN": "x"}}
-		step, err := a.allowedPython(nil, &workpb.PythonStep{Options: options})
+		step, err := a.resolveAllowedPython(nil, &workpb.PythonStep{Options: options})
 		if got := err == nil && step.GetOptions().GetEnv()["HF_TOKEN"] == "x"; got != want {
 			t.Errorf("interpreter %q: allowed is %t (%v)", interpreter, got, err)
 		}

@@ -36,35 +36,35 @@ func Replay(
 	config Config,
 	batch *workpb.GetBatchResponse,
 	letter *pb.DeadLetter,
-	take func(*workpb.Outcome, []processor.Part) error,
+	handleResult func(*workpb.Outcome, []processor.Part) error,
 ) error {
 	config = config.withDefaults()
-	if err := config.Check(); err != nil {
+	if err := config.Validate(); err != nil {
 		return err
 	}
 	folder, err := temp.Open(config.TempDir)
 	if err != nil {
 		return err
 	}
-	own, err := store.OpenScratch(filepath.Join(folder.Path(), "store"))
+	scratch, err := store.OpenScratch(filepath.Join(folder.Path(), "store"))
 	if err != nil {
 		return errors.Join(err, folder.Close())
 	}
-	a := &Agent{config: config, log: config.Logger, temp: folder, store: &overlay{store.NewSpill(config.MemoryBytes/8, own), config.Store}}
-	a.makeRunner()
+	a := &Agent{config: config, log: config.Logger, tempFolder: folder, store: &overlayStore{store.NewSpill(config.MemoryBytes/8, scratch), config.Store}}
+	a.initRunner()
 	// Always verify the plan, because it comes from a worker and now runs on the client's machine.
-	a.runner.Verify = a.verify
-	err = a.replay(ctx, proto.CloneOf(batch), letter, take)
+	a.runner.VerifyLease = a.verifyLease
+	err = a.replayBatch(ctx, proto.CloneOf(batch), letter, handleResult)
 	err = errors.Join(err, a.runner.Close())
-	a.processes.Close()
-	return errors.Join(err, a.engine.Close(), a.store.Close(), folder.Close())
+	a.processPool.Close()
+	return errors.Join(err, a.sqlEngine.Close(), a.store.Close(), folder.Close())
 }
 
-func (a *Agent) replay(
+func (a *Agent) replayBatch(
 	ctx context.Context,
 	batch *workpb.GetBatchResponse,
 	letter *pb.DeadLetter,
-	take func(*workpb.Outcome, []processor.Part) error,
+	handleResult func(*workpb.Outcome, []processor.Part) error,
 ) error {
 	job := batch.GetContext()
 	lease := batch.GetLease()
@@ -72,7 +72,7 @@ func (a *Agent) replay(
 		return errors.New("the values of an incremental job can't be replayed: run its program with the value that `millrace dead list` shows")
 	}
 	if letter != nil {
-		if err := a.readLetter(ctx, job, lease, letter); err != nil {
+		if err := a.narrowLeaseToDeadLetter(ctx, job, lease, letter); err != nil {
 			return err
 		}
 	}
@@ -87,34 +87,34 @@ func (a *Agent) replay(
 		calls.MayStop = false
 		calls.Retries = 0
 	}
-	limited, stop := withTimeout(ctx, lease)
+	limited, stop := withLeaseTimeout(ctx, lease)
 	defer stop()
-	outcome := a.runner.Run(limited, lease, job, &attempt.Live{Shutdown: processor.Shutdown{Interrupted: ctx.Done()}})
+	outcome := a.runner.Run(limited, lease, job, &attempt.ProgressTracker{Shutdown: processor.Shutdown{Interrupted: ctx.Done()}})
 	var parts []processor.Part
 	if outcome.GetOutput() != nil {
 		parts = exchange.Parts(a.store, []*workpb.Output{outcome.GetOutput()})
 	}
-	return take(outcome, parts)
+	return handleResult(outcome, parts)
 }
 
-// overlay is a private, writable store on top of a read-only store.
-type overlay struct {
+// overlayStore is a private, writable store on top of a read-only store.
+type overlayStore struct {
 	store.Store
-	from store.Store
+	lowerStore store.Store
 }
 
 // Read reads from the first store that has the object.
-func (b *overlay) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
-	object, err := b.Store.Read(ctx, name, offset, length)
+func (s *overlayStore) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	object, err := s.Store.Read(ctx, name, offset, length)
 	if errors.Is(err, store.ErrMissing) {
-		return b.from.Read(ctx, name, offset, length)
+		return s.lowerStore.Read(ctx, name, offset, length)
 	}
 	return object, err
 }
 
-// readLetter changes a lease so that it reads only a dead letter's record. The lease reads the original file if
+// narrowLeaseToDeadLetter changes a lease so that it reads only a dead letter's record. The lease reads the original file if
 // that file is available and unchanged. Otherwise it reads a new file with the record's text from the dead letter.
-func (a *Agent) readLetter(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, letter *pb.DeadLetter) error {
+func (a *Agent) narrowLeaseToDeadLetter(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, letter *pb.DeadLetter) error {
 	lease.Batch = letter.GetBatch()
 	lease.Attempt = max(letter.GetAttempt(), 1)
 	lease.MaySkip = 0
@@ -135,28 +135,28 @@ func (a *Agent) readLetter(ctx context.Context, job *workpb.JobContext, lease *w
 		return nil
 	}
 	if ownBatch := letter.GetAttempts() > 0; ownBatch &&
-		(source.GetUnit() == workpb.Unit_UNIT_RECORDS || isUploaded(job, source) || a.isUnchanged(ctx, source)) {
+		(source.GetUnit() == workpb.Unit_UNIT_RECORDS || isUploaded(job, source) || a.isFileUnchanged(ctx, source)) {
 		return nil
 	}
-	switch as := plan.GetFormat(); {
+	switch inputFormat := plan.GetFormat(); {
 	case int64(len(protocol.LetterRecord(letter))) < letter.GetRecordBytes():
 		return fmt.Errorf("only the first %d of the record's %d bytes were kept, and %s is missing here or has changed", len(protocol.LetterRecord(letter)), letter.GetRecordBytes(), letter.GetFile())
-	case formats.Of(as).Binary():
-		return fmt.Errorf("replaying a row of %s needs its file, but %s is missing here or has changed", jobspec.ShortName(as), letter.GetFile())
+	case formats.Of(inputFormat).Binary():
+		return fmt.Errorf("replaying a row of %s needs its file, but %s is missing here or has changed", jobspec.ShortName(inputFormat), letter.GetFile())
 	}
 	dialect, err := format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()})
 	if err != nil {
 		return err
 	}
-	head := headOf(plan, dialect, source, letter)
-	a.runner.Shift = letter.GetOffset() - int64(len(head))
+	head := csvHeaderForDeadLetter(plan, dialect, source, letter)
+	a.runner.RecordOffsetShift = letter.GetOffset() - int64(len(head))
 	text := slices.Concat(head, bytes.TrimSuffix(protocol.LetterRecord(letter), []byte("\n")), []byte{dialect.Newline()})
-	return a.substitute(ctx, job, lease, source, text)
+	return a.replaceInputWithText(ctx, job, lease, source, text)
 }
 
-// isUnchanged reports whether a file can be read here, and is unchanged since planning.
-func (a *Agent) isUnchanged(ctx context.Context, f *workpb.Fragment) bool {
-	now, err := source.Current(ctx, f, a.config.Roots)
+// isFileUnchanged reports whether a file can be read here, and is unchanged since planning.
+func (a *Agent) isFileUnchanged(ctx context.Context, f *workpb.Fragment) bool {
+	now, err := source.Current(ctx, f, a.config.DataRoots)
 	return err == nil && proto.Equal(now, f)
 }
 
@@ -166,9 +166,9 @@ func isUploaded(job *workpb.JobContext, f *workpb.Fragment) bool {
 	})
 }
 
-// headOf returns the CSV header to put before a dead letter's record in a file of its own. It returns nil for a
+// csvHeaderForDeadLetter returns the CSV header to put before a dead letter's record in a file of its own. It returns nil for a
 // record at offset 0, which already includes the header.
-func headOf(plan *workpb.Plan, dialect *reader.Dialect, f *workpb.Fragment, letter *pb.DeadLetter) []byte {
+func csvHeaderForDeadLetter(plan *workpb.Plan, dialect *reader.Dialect, f *workpb.Fragment, letter *pb.DeadLetter) []byte {
 	if plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader() || letter.GetOffset() == 0 {
 		return nil
 	}
@@ -179,9 +179,9 @@ func headOf(plan *workpb.Plan, dialect *reader.Dialect, f *workpb.Fragment, lett
 	return dialect.AppendRecord(nil, names)
 }
 
-// substitute makes a lease read the given text instead of its file. To do so, it stores the text as an upload
+// replaceInputWithText makes a lease read the given text instead of its file. To do so, it stores the text as an upload
 // under the file's path.
-func (a *Agent) substitute(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, f *workpb.Fragment, text []byte) error {
+func (a *Agent) replaceInputWithText(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, f *workpb.Fragment, text []byte) error {
 	size := int64(len(text))
 	table := protocol.ScannedTable(job)
 	src, plan := protocol.Scanned(job)

@@ -9,37 +9,39 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// migrateBefore is how long before Config.Until the worker starts moving its held outputs to the store. The drain
-// just before Config.Until would be too short for that.
-const migrateBefore = time.Minute
+// migrationLeadTime is how long before Config.ExitDeadline the worker starts moving its held outputs to the store. The drain
+// just before Config.ExitDeadline would be too short for that.
+const migrationLeadTime = time.Minute
 
 func (a *Agent) newShuffleServer() *shuffle.Server {
 	return shuffle.New(shuffle.Config{
-		Network: a.config.Exchange, Worker: a.config.Name, Incarnation: a.config.Incarnation, Store: a.store, Logger: a.log,
-		Folder: a.temp.Path(), MaxBytes: a.config.TempBytes, Free: a.temp.Free,
-		Wanted: func() bool { return a.access != nil && a.access.indirect.Load() },
+		Network: a.config.ShuffleNetwork, Worker: a.config.Name, Incarnation: a.config.Incarnation, Store: a.store, Logger: a.log,
+		Folder: a.tempFolder.Path(), MaxBytes: a.config.TempBytes, Free: a.tempFolder.Free,
+		Wanted: func() bool { return a.storeRouter != nil && a.storeRouter.isDirectUnavailable.Load() },
 		CheckReader: func(ctx context.Context, r *workpb.CheckReaderRequest) error {
 			// a.access is not nil here. Without it, the worker opens no port for readers.
-			return a.access.remote.CheckReader(ctx, r)
+			return a.storeRouter.coordinatorStore.CheckReader(ctx, r)
 		},
-		Changed: func() { a.post(func() { a.step(session.Holding{Outputs: a.shuffleServer.Holds()}) }) },
+		Changed: func() {
+			a.runLocked(func() { a.stepSession(session.LocalOutputsChanged{HasLocalOutputs: a.shuffleServer.Holds()}) })
+		},
 	})
 }
 
-// refusesCopies reports whether the worker should not be named as a partner. While the worker is still looking for
+// refusesPartnerCopies reports whether the worker should not be named as a partner. While the worker is still looking for
 // the store, it accepts copies, so that the first batches on a new cluster find partners.
-func (a *Agent) refusesCopies() bool {
-	return a.access == nil || a.access.direct.Load() != nil || a.shuffleServer.IsPaused()
+func (a *Agent) refusesPartnerCopies() bool {
+	return a.storeRouter == nil || a.storeRouter.directStore.Load() != nil || a.shuffleServer.IsPaused()
 }
 
-// migrateAtDrain waits until the worker is about to leave, and moves its outputs to the store.
-func (a *Agent) migrateAtDrain() {
+// migrateOutputsBeforeExit waits until the worker is about to leave, and moves its outputs to the store.
+func (a *Agent) migrateOutputsBeforeExit() {
 	var ending <-chan time.Time
-	if until := a.config.Until; !until.IsZero() {
-		ending = time.After(time.Until(until) - migrateBefore)
+	if until := a.config.ExitDeadline; !until.IsZero() {
+		ending = time.After(time.Until(until) - migrationLeadTime)
 	}
 	select {
-	case <-a.draining.Done():
+	case <-a.drainCtx.Done():
 	case <-ending:
 	case <-a.ctx.Done():
 		return
@@ -47,32 +49,32 @@ func (a *Agent) migrateAtDrain() {
 	a.shuffleServer.Leave(a.ctx)
 }
 
-// receiveHolding carries out the coordinator's orders about held outputs. It works in the background, because a
+// handleLocalOutputOrders carries out the coordinator's orders about held outputs. It works in the background, because a
 // slow disk must not block the session.
-func (a *Agent) receiveHolding(r *workpb.SessionResponse) {
-	for _, job := range r.GetPartnerJobs() {
-		a.trackJob(job)
+func (a *Agent) handleLocalOutputOrders(response *workpb.SessionResponse) {
+	for _, job := range response.GetPartnerJobs() {
+		a.getOrCreateJob(job)
 		a.shuffleServer.AcceptCopies(job)
 	}
-	a.dropHeld(r.GetDropHeld())
-	if objects := r.GetRepair(); len(objects) > 0 {
-		a.workers.Go(func() { a.shuffleServer.Repair(a.ctx, objects) })
+	a.dropLocalOutputs(response.GetDropHeld())
+	if objects := response.GetRepair(); len(objects) > 0 {
+		a.goroutines.Go(func() { a.shuffleServer.Repair(a.ctx, objects) })
 	}
-	for _, job := range r.GetMigrate() {
-		a.workers.Go(func() {
+	for _, job := range response.GetMigrate() {
+		a.goroutines.Go(func() {
 			a.shuffleServer.Migrate(a.ctx, job)
-			a.post(func() {
+			a.runLocked(func() {
 				// Answer in the current session, because on a bad link a migration may outlast every session that orders it.
-				if a.machine.Attached() {
-					a.link.queue(func(request *workpb.SessionRequest) { request.Migrated = append(request.Migrated, job) })
+				if a.sessionMachine.IsAttached() {
+					a.link.addToUnsentRequest(func(request *workpb.SessionRequest) { request.Migrated = append(request.Migrated, job) })
 				}
 			})
 		})
 	}
 }
 
-func (a *Agent) dropHeld(objects []string) {
+func (a *Agent) dropLocalOutputs(objects []string) {
 	if len(objects) > 0 {
-		a.workers.Go(func() { a.shuffleServer.Drop(objects...) })
+		a.goroutines.Go(func() { a.shuffleServer.Drop(objects...) })
 	}
 }

@@ -33,138 +33,138 @@ import (
 	"github.com/millrace/millrace/worker/attempt"
 )
 
-// makeRunner makes the SQL engine and the runner of attempts.
-func (a *Agent) makeRunner() {
+// initRunner makes the SQL engine and the runner of attempts.
+func (a *Agent) initRunner() {
 	c := &a.config
-	a.engine = sql.NewEngine(a.sqlOptions())
-	if c.WarmSQL {
-		a.engine.Warm()
+	a.sqlEngine = sql.NewEngine(a.sqlOptions())
+	if c.PrewarmSQL {
+		a.sqlEngine.Warm()
 	}
-	a.processes = newProcessPool(c.Slots, c.GPUs)
-	copies := uploads.New(a.store, a.temp.Path(), c.TempBytes)
-	copies.OnFull = a.processes.EvictUploadHolders
-	a.processes.retainUploads = copies.Retain
-	a.processes.uploads = copies
-	a.processes.memoryBytes = c.MemoryBytes
-	a.processes.warn = a.warnOfExit
+	a.processPool = newProcessPool(c.Slots, c.GPUs)
+	uploadCache := uploads.New(a.store, a.tempFolder.Path(), c.TempBytes)
+	uploadCache.OnFull = a.processPool.EvictUploadHolders
+	a.processPool.retainUploads = uploadCache.Retain
+	a.processPool.uploads = uploadCache
+	a.processPool.memoryBytes = c.MemoryBytes
+	a.processPool.warnOfExitError = a.warnOfProcessExit
 	maxCopyBytes := c.TempBytes
 	// Don't limit the copies in `run`, which has no flag to raise the limit.
-	if c.SingleUser {
+	if c.IsSingleUser {
 		maxCopyBytes = 0
 	}
 	a.runner = attempt.NewRunner(attempt.Config{
-		Worker: c.Name, Slots: c.Cores, MemoryBytes: c.MemoryBytes, Store: a.store, Temp: a.temp, MaxCopyBytes: maxCopyBytes,
-		Roots: c.Roots, Network: c.Network, Uploads: copies, Plan: a.plan, Steps: a.makeStep,
-		ProgramOutput: c.ProgramOutput, ReadsEdited: c.ReadsEdited, ShuffleServer: a.shuffleServer, MaxSpillBytes: c.TempBytes,
+		WorkerName: c.Name, Slots: c.Cores, MemoryBytes: c.MemoryBytes, Store: a.store, TempFolder: a.tempFolder, MaxCopyBytes: maxCopyBytes,
+		DataRoots: c.DataRoots, NetworkRules: c.NetworkRules, Uploads: uploadCache, PlanJob: a.planJob, NewStep: a.newWrappedStep,
+		OnProgramOutput: c.OnProgramOutput, AcceptsEditedFiles: c.AcceptsEditedFiles, ShuffleServer: a.shuffleServer, MaxSpillBytes: c.TempBytes,
 	})
 	// Verify plans on a cluster. `run` normally skips this, because its plans are the user's own.
-	if !c.SingleUser || a.verifiesOwnPlans() {
-		a.runner.Verify = a.verify
+	if !c.IsSingleUser || a.verifiesOwnPlans() {
+		a.runner.VerifyLease = a.verifyLease
 	}
 	// A host of `run --ssh` writes no job log, because it stops when its job ends. The user's machine keeps the
 	// log instead.
-	if c.Roots.Origin() == nil {
-		a.runner.Logs = joblog.New(c.Name, a.store, a.log)
+	if c.DataRoots.Origin() == nil {
+		a.runner.JobLogs = joblog.New(c.Name, a.store, a.log)
 	}
 }
 
 // openSandbox opens the sandbox for programs, if the worker runs any.
 func (a *Agent) openSandbox() (err error) {
-	if err := a.findPythons(); err != nil {
+	if err := a.inspectPythonEnvs(); err != nil {
 		return err
 	}
-	if a.config.Programs == nil || len(a.offered())+len(a.pythons) == 0 {
+	if a.config.Sandbox == nil || len(a.offeredCommands())+len(a.pythonEnvsByName) == 0 {
 		return nil
 	}
-	c := *a.config.Programs
+	c := *a.config.Sandbox
 	for _, path := range c.Read {
-		if err := a.config.Roots.CheckFixed(path); err != nil {
+		if err := a.config.DataRoots.CheckFixed(path); err != nil {
 			return fmt.Errorf("--allow-read: %w", err)
 		}
 	}
-	if err := a.config.Roots.CheckUnwritable(c.Cache); c.Cache != "" && err != nil {
+	if err := a.config.DataRoots.CheckUnwritable(c.Cache); c.Cache != "" && err != nil {
 		a.log.Warn(box.NoCache, "reason", err)
 		c.Cache = ""
 	}
 	c.Programs = a.programPaths()
-	c.CheckUnwritable = a.config.Roots.CheckUnwritable
-	c.Roots = a.config.Roots.Folders()
-	c.ReadOnly = a.config.Roots.ReadOnly()
-	c.Temp = a.temp.Path()
-	c.TrustedUsers = len(a.config.OnlyFor) > 0
+	c.CheckUnwritable = a.config.DataRoots.CheckUnwritable
+	c.Roots = a.config.DataRoots.Folders()
+	c.ReadOnly = a.config.DataRoots.ReadOnly()
+	c.Temp = a.tempFolder.Path()
+	c.TrustedUsers = len(a.config.OnlyForUsers) > 0
 	c.Logger = a.log
 	if launchers := a.config.AllowCommands.Launchers(); len(launchers) > 0 {
 		a.log.Warn("some allowed programs can run any other program, so --allow-command does not limit jobs; only the sandbox does", "programs", launchers)
 	}
-	a.box, err = box.Open(c)
+	a.sandbox, err = box.Open(c)
 	return err
 }
 
-// broadcastShare limits the copies of broadcast tables to 1/broadcastShare of a worker's memory.
-const broadcastShare = 16
+// broadcastMemoryDivisor limits the copies of broadcast tables to 1/broadcastMemoryDivisor of a worker's memory.
+const broadcastMemoryDivisor = 16
 
 func (a *Agent) sqlOptions() sql.Options {
 	return sql.Options{
-		TempDir: a.temp.Path(), MaxTempBytes: a.config.TempBytes, SharedBytes: a.config.MemoryBytes / broadcastShare,
-		Roots: a.config.Roots, SingleUser: a.config.SingleUser, Off: a.config.NoSQL,
+		TempDir: a.tempFolder.Path(), MaxTempBytes: a.config.TempBytes, SharedBytes: a.config.MemoryBytes / broadcastMemoryDivisor,
+		Roots: a.config.DataRoots, SingleUser: a.config.IsSingleUser, Off: a.config.NoSQL,
 	}
 }
 
-// processors returns what this worker can run, by the names that plans require.
-func (a *Agent) processors() []string {
-	list := append(a.offered().Processors(), protocol.SupportedPlans()...)
+// supportedProcessors returns what this worker can run, by the names that plans require.
+func (a *Agent) supportedProcessors() []string {
+	list := append(a.offeredCommands().Processors(), protocol.SupportedPlans()...)
 	if duckdb.Built && !a.config.NoSQL {
 		list = append(list, "sql")
 	}
 	for _, name := range a.config.Functions.Names() {
 		list = append(list, "function:"+name)
 	}
-	for _, name := range slices.Sorted(maps.Keys(a.pythons)) {
-		list = append(list, "python:"+name, "python:"+name+"="+a.pythons[name].Version)
+	for _, name := range slices.Sorted(maps.Keys(a.pythonEnvsByName)) {
+		list = append(list, "python:"+name, "python:"+name+"="+a.pythonEnvsByName[name].Version)
 	}
-	if a.hasDefaultPython() && !a.offered().Has(jobspec.PythonInterpreter(nil)) {
+	if a.hasDefaultPython() && !a.offeredCommands().Has(jobspec.PythonInterpreter(nil)) {
 		list = append(list, jobspec.PythonProcessor(nil)) // a function that chooses no environment requires this name
 	}
 	return list
 }
 
-// makeStep makes the processor for a step of a plan.
-func (a *Agent) makeStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
+// newWrappedStep makes the processor for a step of a plan.
+func (a *Agent) newWrappedStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
 	step = planner.WithCurrentCode(step, job.GetSpec())
-	made, err := a.makeProcessor(job, step)
+	wrapped, err := a.newBaseStep(job, step)
 	if err != nil {
 		return nil, err
 	}
-	made = attempt.WithLimits(made, step, job, a.config.Cores)
+	wrapped = attempt.WithStepLimits(wrapped, step, job, a.config.Cores)
 	if step.GetSaved() != nil {
-		made = a.savedRecords(job).WithTable(made, step.GetSaved())
+		wrapped = a.savedRecords(job).WithTable(wrapped, step.GetSaved())
 	}
 	if len(step.GetTables()) > 0 {
-		made = &withTables{Step: made, agent: a, job: job, planned: step}
+		wrapped = &sideTableStep{Step: wrapped, agent: a, job: job, plannedStep: step}
 	}
 	if needs.IsWarm(step) {
-		made = &backgroundStep{Step: made, pool: a.processes, job: job}
+		wrapped = &asyncCloseStep{Step: wrapped, pool: a.processPool, job: job}
 	}
-	return made, nil
+	return wrapped, nil
 }
 
-func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
+func (a *Agent) newBaseStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
 	switch p := step.GetProcessor().(type) {
 	case *workpb.Step_Sql:
-		return a.query(a.engine, job, p.Sql)
+		return a.newQueryStep(a.sqlEngine, job, p.Sql)
 	case *workpb.Step_Command:
-		return a.makeCommand(job, step)
+		return a.newCommandStep(job, step)
 	case *workpb.Step_Python:
-		return a.makePython(job, step)
+		return a.newPythonStep(job, step)
 	case *workpb.Step_Unite:
 		if how := p.Unite.GetPrinted(); how != nil {
 			return cmdoutput.Unite(how), nil
 		}
 		return python.NewUniteStep(p.Unite), nil
 	case *workpb.Step_Function:
-		return withBuildCheck(function.New(p.Function, a.config.Functions), job), nil
+		return withBuildMismatchWarning(function.New(p.Function, a.config.Functions), job), nil
 	case *workpb.Step_Commit:
-		return a.commitStep(job, p.Commit), nil
+		return a.newCommitStep(job, p.Commit), nil
 	case *workpb.Step_Save:
 		return a.savedRecords(job).Save(p.Save), nil
 	case *workpb.Step_Read:
@@ -196,7 +196,7 @@ func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (proces
 		if a.config.NoSQL && len(p.Stream.GetKept()) > 0 {
 			return nil, processor.Ineligible("%v", sql.ErrOff)
 		}
-		return a.follow(job, p.Stream), nil
+		return a.newStreamStep(job, p.Stream), nil
 	}
 	return nil, processor.Ineligible("this worker knows no processor of kind %T: it is older than its coordinator", step.GetProcessor())
 }
@@ -205,14 +205,14 @@ func (a *Agent) savedRecords(job *workpb.JobContext) sink.SavedRecords {
 	return sink.SavedRecords{Store: a.store, Draft: job.GetPlan().GetBookmark()}
 }
 
-// commitStep makes the step for one phase of a commit.
-func (a *Agent) commitStep(job *workpb.JobContext, step *workpb.CommitStep) processor.StepFunc {
+// newCommitStep makes the step for one phase of a commit.
+func (a *Agent) newCommitStep(job *workpb.JobContext, step *workpb.CommitStep) processor.StepFunc {
 	// A dry run only prints a webhook's requests, so it must not advance the bookmark.
 	if a.config.Console.isDryRun() {
 		job = proto.CloneOf(job)
 		job.Plan.Bookmark = nil
 	}
-	commit := sink.Bookmarks{Store: a.store, SinkOf: a.sinkOf}.Step(job, step)
+	commit := sink.Bookmarks{Store: a.store, SinkOf: a.jobSink}.Step(job, step)
 	// Check the job's input files only in the phase LIST. In other phases, the output may have changed already.
 	if step.GetPhase() != workpb.CommitPhase_COMMIT_PHASE_LIST {
 		return commit
@@ -225,20 +225,20 @@ func (a *Agent) commitStep(job *workpb.JobContext, step *workpb.CommitStep) proc
 	}
 }
 
-// plan makes the plan of a job.
-func (a *Agent) plan(ctx context.Context, job *workpb.JobContext, files *uploads.Files, slots int) (*workpb.Plan, error) {
+// planJob makes the plan of a job.
+func (a *Agent) planJob(ctx context.Context, job *workpb.JobContext, files *uploads.Files, slots int) (*workpb.Plan, error) {
 	deps := a.plannerDeps(files)
-	trial := a.runner.Trial(job)
+	trial := a.runner.NewTrialAttempt(job)
 	deps.SlotBytes = trial.MemoryBytes
-	if !a.config.SingleUser {
+	if !a.config.IsSingleUser {
 		deps.FleetSlots = slots
 	}
 	// The hosts may not have attached yet, so assume that each host has as many cores as this machine.
 	if deps.ForHosts {
-		deps.FleetSlots = a.config.Hosts * a.config.Cores
+		deps.FleetSlots = a.config.SSHHostCount * a.config.Cores
 	}
 	deps.Try = func(ctx context.Context, query *workpb.SqlStep, in processor.Input, out processor.Output) error {
-		step := a.engine.Step(query, nil)
+		step := a.sqlEngine.Step(query, nil)
 		defer step.Close()
 		return step.Run(ctx, trial, in, out)
 	}
@@ -258,7 +258,7 @@ func (a *Agent) plan(ctx context.Context, job *workpb.JobContext, files *uploads
 // checkLocalMemory refuses the plan of a local run if the steps of a stage together declare more memory than the only
 // worker has. The job would otherwise wait for a larger worker.
 func (a *Agent) checkLocalMemory(job *workpb.JobContext, plan *workpb.Plan) error {
-	if !a.config.SingleUser || a.config.Hosts > 0 {
+	if !a.config.IsSingleUser || a.config.SSHHostCount > 0 {
 		return nil
 	}
 	usable := needs.UsableMemory(a.config.MemoryBytes, job.GetSpec().GetLimits())
@@ -273,28 +273,28 @@ func (a *Agent) checkLocalMemory(job *workpb.JobContext, plan *workpb.Plan) erro
 
 func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 	deps := planner.Deps{
-		Functions: a.config.Functions, Threads: a.config.Cores, Queries: a.engine.Planner, Derived: &a.derived, Force: a.config.Force,
-		Warm: a.engine.Warm, Roots: a.config.Roots, Network: a.config.Network, Uploads: files, ForHosts: a.config.Hosts > 0,
-		Resumable: a.config.Resumable, Begin: a.beginning, Store: a.store, OwnFolders: a.config.OwnFolders,
-		EarlierStream: stream.Earlier, IsAsync: a.isAsync, DryRun: a.config.Console.isDryRun(),
-		TempDir: a.temp.Path(), TempBytes: a.config.TempBytes, NoSQL: a.config.NoSQL,
+		Functions: a.config.Functions, Threads: a.config.Cores, Queries: a.sqlEngine.Planner, Derived: &a.queryPlanCache, Force: a.config.PlannerOverrides,
+		Warm: a.sqlEngine.Warm, Roots: a.config.DataRoots, Network: a.config.NetworkRules, Uploads: files, ForHosts: a.config.SSHHostCount > 0,
+		Resumable: a.config.IsResumable, Begin: a.sampleStreamStart, Store: a.store, OwnFolders: a.config.OwnStoreFolders,
+		EarlierStream: stream.Earlier, IsAsync: a.detectAsyncFunction, DryRun: a.config.Console.isDryRun(),
+		TempDir: a.tempFolder.Path(), TempBytes: a.config.TempBytes, NoSQL: a.config.NoSQL,
 	}
-	if a.config.SingleUser {
+	if a.config.IsSingleUser {
 		deps.Imports = func(path string) []string { return outline.LocalImports(path, ".") }
 	}
 	if deps.DryRun {
-		deps.DryRunOf = a.config.Console.DryRunOf
+		deps.DryRunOf = a.config.Console.DryRunSpec
 	}
 	return deps
 }
 
-// query makes a query's step, if this worker can read its tables.
-func (a *Agent) query(engine *sql.Engine, job *workpb.JobContext, step *workpb.SqlStep) (processor.Step, error) {
+// newQueryStep makes a query's step, if this worker can read its tables.
+func (a *Agent) newQueryStep(engine *sql.Engine, job *workpb.JobContext, step *workpb.SqlStep) (processor.Step, error) {
 	for _, t := range step.GetTables() {
 		if t.GetOfStages() || a.runner.Uploads.Of(context.Background(), job).Table(t) != nil {
 			continue
 		}
-		if err := source.Served(t.GetSource(), a.config.Roots); err != nil {
+		if err := source.Served(t.GetSource(), a.config.DataRoots); err != nil {
 			return nil, processor.Ineligible("the table %s: %v", t.GetName(), err).OfTable()
 		}
 	}

@@ -15,22 +15,22 @@ import (
 
 // Limits on the spans of one job.
 const (
-	// tracedBits determines which batches are traced: a batch's number may have at most this many significant
+	// maxTracedSignificantBits determines which batches are traced: a batch's number may have at most this many significant
 	// bits. So the first 1,024 batches are traced, then every second batch up to 2,048, and so on. That is about
 	// 6,000 out of a million batches.
-	tracedBits = 10
-	// tracedAttempts is how many attempts of one batch are traced.
-	tracedAttempts = 5
+	maxTracedSignificantBits = 10
+	// maxTracedAttempts is how many attempts of one batch are traced.
+	maxTracedAttempts = 5
 )
 
-func isTraced(lease *workpb.Lease) bool {
+func shouldTraceLease(lease *workpb.Lease) bool {
 	n := lease.GetBatch()
-	return bits.Len32(n)-bits.TrailingZeros32(n) <= tracedBits && lease.GetAttempt() <= tracedAttempts
+	return bits.Len32(n)-bits.TrailingZeros32(n) <= maxTracedSignificantBits && lease.GetAttempt() <= maxTracedAttempts
 }
 
-// trace starts a lease's span if its job is traced. The returned function ends the span.
-func (a *Agent) trace(ctx context.Context, r *running) (context.Context, func(*workpb.Outcome)) {
-	if r.job.GetTrace() == "" || !isTraced(r.lease) {
+// startLeaseSpan starts a lease's span if its job is traced. The returned function ends the span.
+func (a *Agent) startLeaseSpan(ctx context.Context, r *activeAttempt) (context.Context, func(*workpb.Outcome)) {
+	if r.job.GetTrace() == "" || !shouldTraceLease(r.lease) {
 		return ctx, func(*workpb.Outcome) {}
 	}
 	ctx, span := telemetry.StartChildSpan(telemetry.WithTraceParent(ctx, r.job.GetTrace()), "lease",

@@ -7,10 +7,10 @@ import (
 )
 
 // In a small job, all batches have spans. In a large job, only a few do.
-func TestSpansAreFew(t *testing.T) {
+func TestTracing_SamplesBatchesOfLargeJobs(t *testing.T) {
 	traced := 0
 	for n := uint32(1); n <= 1_000_000; n++ {
-		if isTraced(&workpb.Lease{Batch: n, Attempt: 1}) {
+		if shouldTraceLease(&workpb.Lease{Batch: n, Attempt: 1}) {
 			traced++
 		}
 		if n == 1024 && traced != 1024 {
@@ -20,7 +20,7 @@ func TestSpansAreFew(t *testing.T) {
 	if traced < 5000 || traced > 6500 {
 		t.Errorf("%d of a million batches", traced)
 	}
-	if isTraced(&workpb.Lease{Batch: 1, Attempt: 1000}) {
+	if shouldTraceLease(&workpb.Lease{Batch: 1, Attempt: 1000}) {
 		t.Error("the thousandth attempt has a span")
 	}
 }

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-func TestUsageIncludesDescendants(t *testing.T) {
+func TestResourceUsage_IncludesDescendants(t *testing.T) {
 	proc := t.TempDir()
 	stat := &fstest.MapFile{Data: []byte("1 (a) b) S 0 1 1 0 -1 4194560 9 9 9 9 10 20 30 40 20 0 1 0 77 123456 5 999\n")}
 	if err := os.CopyFS(proc, fstest.MapFS{
@@ -17,7 +17,7 @@ func TestUsageIncludesDescendants(t *testing.T) {
 	}); err != nil {
 		t.Fatal(err)
 	}
-	if cpu, memory := treeUsage(proc, "1"); cpu != 3*time.Second || memory != 15*int64(os.Getpagesize()) {
+	if cpu, memory := processTreeUsage(proc, "1"); cpu != 3*time.Second || memory != 15*int64(os.Getpagesize()) {
 		t.Errorf("%v, %d bytes", cpu, memory)
 	}
 }

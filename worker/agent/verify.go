@@ -11,13 +11,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// verify checks a lease's steps and files against the job's spec. The check is needed because the steps and files
+// verifyLease checks a lease's steps and files against the job's spec. The check is needed because the steps and files
 // come from the worker that planned the job, which this worker doesn't trust.
-func (a *Agent) verify(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) error {
-	if err := a.checkUser(job); err != nil {
+func (a *Agent) verifyLease(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) error {
+	if err := a.checkServesUser(job); err != nil {
 		return err
 	}
-	scope, err := a.verifyContext(ctx, job)
+	scope, err := a.verifyJobContext(ctx, job)
 	if err != nil {
 		return err
 	}
@@ -27,7 +27,7 @@ func (a *Agent) verify(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 		if uploaded && !source.IsObject(source.Stored(split.GetSource())) {
 			continue
 		}
-		if err := planner.VerifyFragment(ctx, split.GetSource(), scope, "the job's source", planner.Deps{Roots: a.config.Roots, Network: a.config.Network}); err != nil {
+		if err := planner.VerifyFragment(ctx, split.GetSource(), scope, "the job's source", planner.Deps{Roots: a.config.DataRoots, Network: a.config.NetworkRules}); err != nil {
 			return err
 		}
 	}
@@ -40,33 +40,33 @@ func (a *Agent) verify(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 // folder.
 func (a *Agent) verifiesOwnPlans() bool {
 	inTest := testing.Testing() || os.Getenv("MILLRACE_TEST_VERIFY") != ""
-	return inTest && a.config.Roots.Origin() == nil && !a.config.Console.printsCommands()
+	return inTest && a.config.DataRoots.Origin() == nil && !a.config.Console.onlyPrintsCommands()
 }
 
-// verifiedContext is a job's context that has passed verifyContext.
+// verifiedContext is a job's context that has passed verifyJobContext.
 type verifiedContext struct {
 	digest string
 	scope  *source.Scope
 }
 
-// keptVerified is how many verified contexts are cached for each job. One isn't enough, because each stage of a
+// maxVerifiedContextsPerJob is how many verified contexts are cached for each job. One isn't enough, because each stage of a
 // pipeline has its own context, and their leases alternate.
-const keptVerified = 16
+const maxVerifiedContextsPerJob = 16
 
-// verifyContext checks a job's context against the job's spec, unless the context was checked recently. It returns
+// verifyJobContext checks a job's context against the job's spec, unless the context was checked recently. It returns
 // the scope that the stage's input files must lie in.
-func (a *Agent) verifyContext(ctx context.Context, job *workpb.JobContext) (*source.Scope, error) {
-	kept, _ := a.verified.Load(job.GetJob())
-	latest, _ := kept.([]verifiedContext)
+func (a *Agent) verifyJobContext(ctx context.Context, job *workpb.JobContext) (*source.Scope, error) {
+	cached, _ := a.verifiedContextsByJob.Load(job.GetJob())
+	latest, _ := cached.([]verifiedContext)
 	for _, v := range latest {
 		if v.digest == job.GetDigest() {
 			return v.scope, nil
 		}
 	}
 	deps := planner.Deps{
-		Roots:   a.config.Roots,
-		Network: a.config.Network,
-		Queries: a.engine.Planner,
+		Roots:   a.config.DataRoots,
+		Network: a.config.NetworkRules,
+		Queries: a.sqlEngine.Planner,
 		NoSQL:   a.config.NoSQL,
 		Uploads: a.runner.Uploads.Of(ctx, job),
 	}
@@ -76,7 +76,7 @@ func (a *Agent) verifyContext(ctx context.Context, job *workpb.JobContext) (*sou
 	scanned, _ := protocol.Scanned(job)
 	scope, err := source.ScopeOf(scanned)
 	if err == nil {
-		a.verified.Store(job.GetJob(), append([]verifiedContext{{job.GetDigest(), scope}}, latest[:min(len(latest), keptVerified-1)]...))
+		a.verifiedContextsByJob.Store(job.GetJob(), append([]verifiedContext{{job.GetDigest(), scope}}, latest[:min(len(latest), maxVerifiedContextsPerJob-1)]...))
 	}
 	return scope, err
 }

@@ -17,20 +17,20 @@ import (
 )
 
 // The job's spec has the command `cat`. A worker must refuse a plan that does something else.
-func TestForgedPlansDoNotRun(t *testing.T) {
+func TestVerify_RejectsForgedPlans(t *testing.T) {
 	const lines = "input_format: FORMAT_LINES output_format: FORMAT_LINES"
-	b, h := start(t)
+	b, h := startWorker(t)
 	defer h.stop()
-	hear(t, b, attach)
-	b.says <- answer()
+	awaitRequest(t, b, matchAttach)
+	b.responses <- attachedResponse()
 	refused := func(what string, m *workpb.SessionResponse) {
 		m.Jobs[0].Digest, m.Grants[0].Context = what, what
-		b.says <- m
-		done := hear(t, b, outcome)
-		if !isForged(done) {
+		b.responses <- m
+		done := awaitRequest(t, b, matchOutcome)
+		if !isForgedPlanRejection(done) {
 			t.Errorf("%s: %v", what, done)
 		}
-		b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: done.GetFence()}}}
+		b.responses <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: done.GetFence()}}}
 	}
 	for i, step := range []string{
 		`command {argv: "id" options {` + lines + `}}`,
@@ -49,7 +49,7 @@ func TestForgedPlansDoNotRun(t *testing.T) {
 		`sql {query: "FROM t" tables {name: "t" source {files: "/data/x.csv"}}}`,
 		`sql {query: "FROM batch" columns {name: "line" type: "INT); COPY batch TO 'x'; SELECT (1"}}`,
 	} {
-		m := work(uint64(i+1), "cat")
+		m := commandGrant(uint64(i+1), "cat")
 		if err := prototext.Unmarshal([]byte(step), m.Jobs[0].Stage.Steps[0]); err != nil {
 			t.Fatal(err)
 		}
@@ -57,19 +57,19 @@ func TestForgedPlansDoNotRun(t *testing.T) {
 			refused(step, m)
 		}
 	}
-	m := work(100, "cat")
+	m := commandGrant(100, "cat")
 	m.Jobs[0].Spec.Follow = &pb.Follow{}
-	m.Jobs[0].Stage.Steps[0].Processor = &workpb.Step_Stream{Stream: &workpb.StreamStep{Merge: work(0, "id").Jobs[0].Stage.Steps}}
+	m.Jobs[0].Stage.Steps[0].Processor = &workpb.Step_Stream{Stream: &workpb.StreamStep{Merge: commandGrant(0, "id").Jobs[0].Stage.Steps}}
 	refused("a program inside a stream", m)
-	m = work(101, "cat")
+	m = commandGrant(101, "cat")
 	m.Grants[0].Splits[0].Source = &workpb.Fragment{Path: "/etc/passwd", Unit: workpb.Unit_UNIT_BYTES, Extent: 2}
 	refused("another file", m)
-	m = work(102, "cat")
+	m = commandGrant(102, "cat")
 	m.Grants[0].Splits[0].Source = &workpb.Fragment{Path: "/etc/passwd", Unit: workpb.Unit_UNIT_BYTES, Extent: 2}
 	m.Jobs[0].Uploads = []*pb.Upload{{Path: "/t.csv", Table: true}}
 	refused("another file, in a job that uploads only a table", m)
 	for i, table := range []*workpb.Table{{}, {Source: &pb.Source{Files: []string{"/t.csv"}}, Columns: []*workpb.Column{{Name: "a", Type: "INT); SELECT (1"}}}} {
-		m = work(uint64(110+i), "cat")
+		m = commandGrant(uint64(110+i), "cat")
 		table.Name, m.Jobs[0].Spec.Tables = "t", map[string]string{"t": "/t.csv"}
 		m.Jobs[0].Stage.Steps[0].Processor = &workpb.Step_Sql{Sql: &workpb.SqlStep{Query: "FROM t", Tables: []*workpb.Table{table}}}
 		refused(table.String(), m)
@@ -90,7 +90,7 @@ func TestForgedPlansDoNotRun(t *testing.T) {
 			j.Plan, l.Splits[0].Source = &workpb.Plan{Table: &workpb.Table{Name: "/etc", Source: &pb.Source{Files: []string{"/etc"}}}}, secret
 		},
 	} {
-		m = work(uint64(120+i), "cat")
+		m = commandGrant(uint64(120+i), "cat")
 		m.Jobs[0].Spec.Tables = map[string]string{"t": "/t/*.csv"}
 		forge(m.Jobs[0], m.Grants[0])
 		refused(m.Jobs[0].String(), m)
@@ -100,27 +100,27 @@ func TestForgedPlansDoNotRun(t *testing.T) {
 		func(s *workpb.StagePlan) { s.Cut = &workpb.Cut{Serial: true} },
 		func(s *workpb.StagePlan) { s.Steps = nil },
 	} {
-		m = work(uint64(200+i), "cat")
+		m = commandGrant(uint64(200+i), "cat")
 		forge(m.Jobs[0].Stage)
 		refused(m.Jobs[0].Stage.String(), m)
 	}
 }
 
-func isForged(o *workpb.Outcome) bool {
+func isForgedPlanRejection(o *workpb.Outcome) bool {
 	return o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_FATAL && strings.Contains(o.GetFailure().GetMessage(), "the plan does not match the job")
 }
 
-func TestAForgedPlanIsNotReplayed(t *testing.T) {
-	m := work(1, "cat")
-	m.Jobs[0].Stage = work(1, "id").Jobs[0].Stage
-	refusedInReplay(t, m)
+func TestVerify_RejectsForgedPlanInReplay(t *testing.T) {
+	m := commandGrant(1, "cat")
+	m.Jobs[0].Stage = commandGrant(1, "id").Jobs[0].Stage
+	expectReplayRefused(t, m)
 }
 
-func refusedInReplay(t *testing.T, m *workpb.SessionResponse) {
+func expectReplayRefused(t *testing.T, m *workpb.SessionResponse) {
 	t.Helper()
-	config := agent.Config{Name: "client", Slots: 1, MemoryBytes: 1 << 28, TempDir: t.TempDir(), SingleUser: true, AllowCommands: command.Allowed{command.Any}}
+	config := agent.Config{Name: "client", Slots: 1, MemoryBytes: 1 << 28, TempDir: t.TempDir(), IsSingleUser: true, AllowCommands: command.Allowed{command.Any}}
 	err := agent.Replay(t.Context(), config, &workpb.GetBatchResponse{Context: m.Jobs[0], Lease: m.Grants[0]}, nil, func(o *workpb.Outcome, _ []processor.Part) error {
-		if !isForged(o) {
+		if !isForgedPlanRejection(o) {
 			t.Errorf("the outcome is %v", o)
 		}
 		return nil
@@ -130,33 +130,33 @@ func refusedInReplay(t *testing.T, m *workpb.SessionResponse) {
 	}
 }
 
-func TestAReadablePrivateBucketIsReported(t *testing.T) {
+func TestStoreAccess_ReportsReadablePrivateBucket(t *testing.T) {
 	bucket := store.NewMemory()
 	if err := bucket.Create(t.Context(), "probe/1", strings.NewReader("probe/1")); err != nil {
 		t.Fatal(err)
 	}
 	for _, late := range []bool{false, true} {
-		b, h := start(t, func(c *agent.Config) {
+		b, h := startWorker(t, func(c *agent.Config) {
 			c.OpenStore = func(context.Context, string) (store.Store, error) { return bucket, nil }
 		})
-		hear(t, b, attach)
-		hello := answer()
+		awaitRequest(t, b, matchAttach)
+		hello := attachedResponse()
 		hello.Attached.Store, hello.Attached.StorePrivate = "s3://store", true
 		if late {
-			b.says <- hello
-			b.says <- &workpb.SessionResponse{StoreProbe: "probe/1"}
+			b.responses <- hello
+			b.responses <- &workpb.SessionResponse{StoreProbe: "probe/1"}
 		} else {
 			hello.Attached.StoreProbe = "probe/1"
-			b.says <- hello
+			b.responses <- hello
 		}
-		if again := hear(t, b, attach); !again.GetReadsPrivateStore() {
+		if again := awaitRequest(t, b, matchAttach); !again.GetReadsPrivateStore() {
 			t.Errorf("with a late probe (%t), the next attach is %v", late, again)
 		}
 		h.stop()
 	}
 }
 
-func TestForgedWindowsDoNotRun(t *testing.T) {
+func TestVerify_RejectsForgedStreamWindows(t *testing.T) {
 	if !duckdb.Built {
 		t.Skip("needs SQL")
 	}
@@ -165,9 +165,9 @@ func TestForgedWindowsDoNotRun(t *testing.T) {
 		{Start: "(FROM read_text('/tmp/*'))", Of: "SELECT 1"},
 		{Start: "1) --", Of: "SELECT 1"},
 	} {
-		m := work(1, "cat")
+		m := commandGrant(1, "cat")
 		m.Jobs[0].Spec.Follow = &pb.Follow{}
 		m.Jobs[0].Stage.Steps[0].Processor = &workpb.Step_Stream{Stream: &workpb.StreamStep{Window: w}}
-		refusedInReplay(t, m)
+		expectReplayRefused(t, m)
 	}
 }

@@ -34,38 +34,38 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// attemptFunc turns a function into a step. The function receives the attempt.
-type attemptFunc func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error
+// stepFunc turns a function into a step. The function receives the attempt.
+type stepFunc func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error
 
-func (f attemptFunc) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+func (f stepFunc) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	return f(ctx, a, in, out)
 }
 
-func (attemptFunc) Close() error { return nil }
+func (stepFunc) Close() error { return nil }
 
-// bench is a runner with 4 slots and 400 bytes of memory. Each test supplies its own steps for Go functions. The
+// runnerFixture is a runner with 4 slots and 400 bytes of memory. Each test supplies its own steps for Go functions. The
 // steps for commands and encodings are the real ones.
-type bench struct {
+type runnerFixture struct {
 	*Runner
 	*testing.T
-	steps map[string]processor.Step
-	live  Live
-	lease uint64
+	stepsByFunction map[string]processor.Step
+	progress        ProgressTracker
+	lastLeaseNumber uint64
 }
 
-func newBench(t *testing.T) *bench {
+func newRunnerFixture(t *testing.T) *runnerFixture {
 	t.Helper()
 	folder, err := temp.Open(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
-	b := &bench{T: t, steps: map[string]processor.Step{}}
+	b := &runnerFixture{T: t, stepsByFunction: map[string]processor.Step{}}
 	b.Runner = NewRunner(Config{
-		Worker: "w", Slots: 4, MemoryBytes: 400, Store: store.NewMemory(), Temp: folder,
-		Plan: func(context.Context, *workpb.JobContext, *uploads.Files, int) (*workpb.Plan, error) {
+		WorkerName: "w", Slots: 4, MemoryBytes: 400, Store: store.NewMemory(), TempFolder: folder,
+		PlanJob: func(context.Context, *workpb.JobContext, *uploads.Files, int) (*workpb.Plan, error) {
 			return &workpb.Plan{Notes: []*pb.Note{{Text: "planned"}}, Stages: []*workpb.StagePlan{{}}}, nil
 		},
-		Steps: b.step,
+		NewStep: b.newStep,
 	})
 	t.Cleanup(func() {
 		if err := errors.Join(b.Close(), folder.Close()); err != nil {
@@ -75,7 +75,7 @@ func newBench(t *testing.T) *bench {
 	return b
 }
 
-func (b *bench) step(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
+func (b *runnerFixture) newStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
 	switch p := step.GetProcessor().(type) {
 	case *workpb.Step_Commit:
 		return sink.Bookmarks{SinkOf: connector.Env{}.SinkOf}.Step(job, p.Commit), nil
@@ -84,24 +84,24 @@ func (b *bench) step(job *workpb.JobContext, step *workpb.Step) (processor.Step,
 	case *workpb.Step_Encode:
 		return format.NewEncodeStep(p.Encode), nil
 	}
-	if s := b.steps[step.GetFunction().GetName()]; s != nil {
+	if s := b.stepsByFunction[step.GetFunction().GetName()]; s != nil {
 		return s, nil
 	}
 	return nil, processor.Fatal("no step %s", step)
 }
 
-func program(argv ...string) *workpb.Step {
+func commandStep(argv ...string) *workpb.Step {
 	return &workpb.Step{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{Argv: argv, Options: &pb.CommandOptions{
 		InputFormat: pb.Format_FORMAT_LINES, OutputFormat: pb.Format_FORMAT_LINES,
 	}}}}
 }
 
-func function(name string) *workpb.Step {
+func functionStep(name string) *workpb.Step {
 	return &workpb.Step{Processor: &workpb.Step_Function{Function: &workpb.FunctionStep{Name: name}}}
 }
 
-// job returns a job over the lines a and b, with one stage that has the given steps.
-func job(steps ...*workpb.Step) *workpb.JobContext {
+// newJobContext returns a job over the lines a and b, with one stage that has the given steps.
+func newJobContext(steps ...*workpb.Step) *workpb.JobContext {
 	c := &workpb.JobContext{
 		Job: 1, JobId: "job-1", Spec: &pb.JobSpec{Source: &pb.Source{Records: []string{"a", "b"}}},
 		Plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES},
@@ -113,37 +113,37 @@ func job(steps ...*workpb.Step) *workpb.JobContext {
 	return c
 }
 
-// run runs a lease of the next batch.
-func (b *bench) run(c *workpb.JobContext, change ...func(*workpb.Lease)) *workpb.Outcome {
+// runLease runs a lease of the next batch.
+func (b *runnerFixture) runLease(c *workpb.JobContext, change ...func(*workpb.Lease)) *workpb.Outcome {
 	b.Helper()
-	return b.runIn(b.Context(), c, change...)
+	return b.runLeaseWithContext(b.Context(), c, change...)
 }
 
-func (b *bench) runIn(ctx context.Context, c *workpb.JobContext, change ...func(*workpb.Lease)) *workpb.Outcome {
+func (b *runnerFixture) runLeaseWithContext(ctx context.Context, c *workpb.JobContext, change ...func(*workpb.Lease)) *workpb.Outcome {
 	b.Helper()
-	b.lease++
+	b.lastLeaseNumber++
 	lease := &workpb.Lease{
-		Fence: &workpb.Fence{Log: 7, Term: 1, Lease: b.lease}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS,
+		Fence: &workpb.Fence{Log: 7, Term: 1, Lease: b.lastLeaseNumber}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS,
 		Range: &pb.Range{Job: 1, Stage: 1, From: 10, To: 12}, Batch: 3, Attempt: 2,
 		Splits: []*workpb.Split{{From: 0, To: 2, Source: &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: 2}}},
 	}
 	for _, f := range change {
 		f(lease)
 	}
-	b.live = Live{}
-	o := b.Runner.Run(ctx, lease, c, &b.live)
+	b.progress = ProgressTracker{}
+	o := b.Runner.Run(ctx, lease, c, &b.progress)
 	if o.GetFence() != lease.GetFence() || o.GetRange() != lease.GetRange() || o.GetKind() != lease.GetKind() || o.GetElapsed() == nil {
 		b.Errorf("the outcome %v is not of lease %v", o, lease.GetFence())
 	}
 	return o
 }
 
-// reads makes a lease read the given outputs instead of the source.
-func reads(kind pb.LeaseKind, inputs ...*workpb.Output) func(*workpb.Lease) {
+// withUpstreamInputs makes a lease read the given outputs instead of the source.
+func withUpstreamInputs(kind pb.LeaseKind, inputs ...*workpb.Output) func(*workpb.Lease) {
 	return func(l *workpb.Lease) { l.Kind, l.Splits, l.Inputs = kind, nil, inputs }
 }
 
-func (b *bench) done(o *workpb.Outcome) *workpb.Output {
+func (b *runnerFixture) requireDone(o *workpb.Outcome) *workpb.Output {
 	b.Helper()
 	if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
 		b.Fatalf("the outcome is %v", o)
@@ -151,8 +151,8 @@ func (b *bench) done(o *workpb.Outcome) *workpb.Output {
 	return o.GetOutput()
 }
 
-// content returns the text of the given outputs.
-func (b *bench) content(outputs ...*workpb.Output) string {
+// readOutputs returns the text of the given outputs.
+func (b *runnerFixture) readOutputs(outputs ...*workpb.Output) string {
 	b.Helper()
 	r, err := exchange.Parts(b.Store, outputs)[0].Open(b.Context())
 	if err != nil {
@@ -166,10 +166,10 @@ func (b *bench) content(outputs ...*workpb.Output) string {
 	return string(text)
 }
 
-// empty checks that attempts have left nothing in the store or the temporary folder.
-func (b *bench) empty() {
+// expectNoLeftovers checks that attempts have left nothing in the store or the temporary folder.
+func (b *runnerFixture) expectNoLeftovers() {
 	b.Helper()
-	entries, _ := os.ReadDir(b.Temp.Path())
+	entries, _ := os.ReadDir(b.TempFolder.Path())
 	if len(entries) != 1 { // only the folder's lock file remains
 		b.Errorf("left are the files %v", entries)
 	}
@@ -178,10 +178,10 @@ func (b *bench) empty() {
 	}
 }
 
-func TestABatchIsProcessed(t *testing.T) {
-	b := newBench(t)
-	o := b.run(job(program("tr", "a-z", "A-Z"), program("sed", "s/$/!/")))
-	if text := b.content(b.done(o)); text != "A!\nB!\n" {
+func TestProcessLease_RunsStepsAndCountsRecords(t *testing.T) {
+	b := newRunnerFixture(t)
+	o := b.runLease(newJobContext(commandStep("tr", "a-z", "A-Z"), commandStep("sed", "s/$/!/")))
+	if text := b.readOutputs(b.requireDone(o)); text != "A!\nB!\n" {
 		t.Errorf("the output is %q", text)
 	}
 	c := o.GetCounters()
@@ -190,58 +190,58 @@ func TestABatchIsProcessed(t *testing.T) {
 	}
 }
 
-func TestOutputsAreMergedInOrder(t *testing.T) {
-	b := newBench(t)
-	c := job(program("cat"))
-	c.Stage.Combine = program("sort")
-	first, second := b.done(b.run(c)), b.done(b.run(c))
-	merge := reads(pb.LeaseKind_LEASE_KIND_MERGE, first, second)
-	if text := b.content(b.done(b.run(c, merge))); text != "a\na\nb\nb\n" {
+func TestMergeLease_RunsCombineStep(t *testing.T) {
+	b := newRunnerFixture(t)
+	c := newJobContext(commandStep("cat"))
+	c.Stage.Combine = commandStep("sort")
+	first, second := b.requireDone(b.runLease(c)), b.requireDone(b.runLease(c))
+	merge := withUpstreamInputs(pb.LeaseKind_LEASE_KIND_MERGE, first, second)
+	if text := b.readOutputs(b.requireDone(b.runLease(c, merge))); text != "a\na\nb\nb\n" {
 		t.Errorf("combined to %q", text)
 	}
 }
 
-// large is a text that is too large to be sent in an outcome.
-var large = strings.Repeat("0123456789abcde\n", 64<<10)
+// largeText is a text that is too large to be sent in an outcome.
+var largeText = strings.Repeat("0123456789abcde\n", 64<<10)
 
-func TestALaterStageReadsOutputs(t *testing.T) {
-	b := newBench(t)
-	b.steps["writes"] = attemptFunc(func(_ context.Context, _ *processor.Attempt, _ processor.Input, out processor.Output) error {
-		_, err := io.WriteString(out, large)
+func TestProcessLease_ReadsInlineAndStoredOutputs(t *testing.T) {
+	b := newRunnerFixture(t)
+	b.stepsByFunction["writes"] = stepFunc(func(_ context.Context, _ *processor.Attempt, _ processor.Input, out processor.Output) error {
+		_, err := io.WriteString(out, largeText)
 		return err
 	})
-	small, object := b.done(b.run(job(program("cat")))), b.done(b.run(job(function("writes"))))
+	small, object := b.requireDone(b.runLease(newJobContext(commandStep("cat")))), b.requireDone(b.runLease(newJobContext(functionStep("writes"))))
 	if object.GetObject() != "jobs/1/stage-1/0000000000000007-1-2" {
 		t.Errorf("the object is called %q", object.GetObject())
 	}
-	o := b.run(job(program("wc", "-l")), reads(pb.LeaseKind_LEASE_KIND_PROCESS, small, object, small))
-	if text := b.content(b.done(o)); strings.TrimSpace(text) != "65540" {
+	o := b.runLease(newJobContext(commandStep("wc", "-l")), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PROCESS, small, object, small))
+	if text := b.readOutputs(b.requireDone(o)); strings.TrimSpace(text) != "65540" {
 		t.Errorf("counted %q lines", text)
 	}
 }
 
 // If one of an attempt's inputs is missing, the attempt fails and names that input, even though its program
 // succeeds with the rest.
-func TestAMissingInputFailsTheAttempt(t *testing.T) {
-	b := newBench(t)
-	b.steps["writes"] = attemptFunc(func(_ context.Context, _ *processor.Attempt, _ processor.Input, out processor.Output) error {
-		_, err := io.WriteString(out, large)
+func TestFailure_MissingUpstreamOutputFailsAttempt(t *testing.T) {
+	b := newRunnerFixture(t)
+	b.stepsByFunction["writes"] = stepFunc(func(_ context.Context, _ *processor.Attempt, _ processor.Input, out processor.Output) error {
+		_, err := io.WriteString(out, largeText)
 		return err
 	})
-	there, lost := b.done(b.run(job(function("writes")))), b.done(b.run(job(function("writes"))))
+	there, lost := b.requireDone(b.runLease(newJobContext(functionStep("writes")))), b.requireDone(b.runLease(newJobContext(functionStep("writes"))))
 	exchange.Drop(t.Context(), b.Store, lost)
 	for _, argv := range [][]string{{"cat"}, {"sh", "-c", "cat; true"}, {"wc", "-l"}} {
-		o := b.run(job(program(argv...)), reads(pb.LeaseKind_LEASE_KIND_PROCESS, there, lost, there))
+		o := b.runLease(newJobContext(commandStep(argv...)), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PROCESS, there, lost, there))
 		if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE || !strings.Contains(o.GetFailure().GetMessage(), lost.GetObject()) {
 			t.Errorf("%v: the outcome is %v", argv, o)
 		}
 	}
 	exchange.Drop(t.Context(), b.Store, there)
-	b.empty()
+	b.expectNoLeftovers()
 }
 
-// commit returns a job's context for one stage of the commit.
-func commit(c *workpb.JobContext, phase workpb.CommitPhase, output workpb.OutputKind) *workpb.JobContext {
+// commitStageContext returns a job's context for one stage of the commit.
+func commitStageContext(c *workpb.JobContext, phase workpb.CommitPhase, output workpb.OutputKind) *workpb.JobContext {
 	c = proto.CloneOf(c)
 	c.Digest = phase.String()
 	c.Stage = &workpb.StagePlan{
@@ -250,42 +250,42 @@ func commit(c *workpb.JobContext, phase workpb.CommitPhase, output workpb.Output
 	return c
 }
 
-func TestFilesAreCommitted(t *testing.T) {
-	b := newBench(t)
+func TestOutputFiles_CommitsOnlyAcceptedAttempts(t *testing.T) {
+	b := newRunnerFixture(t)
 	folder := filepath.Join(t.TempDir(), "out")
-	c := job(program("cat"))
+	c := newJobContext(commandStep("cat"))
 	c.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: folder}}
 	c.Stage.Output = workpb.OutputKind_OUTPUT_KIND_FILES
-	if o := b.run(c); o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE {
+	if o := b.runLease(c); o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE {
 		t.Errorf("a worker that does not see the folder says %v", o)
 	}
 	var err error
 	if c.Plan.SinkMarker, err = sink.In(nil, c).Mark(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	first, second := b.done(b.run(c)), b.done(b.run(c))
+	first, second := b.requireDone(b.runLease(c)), b.requireDone(b.runLease(c))
 	// This attempt's outcome is not used, so its file must not be committed.
-	b.done(b.run(c))
+	b.requireDone(b.runLease(c))
 	packed := &workpb.Output{Kind: first.GetKind(), Count: 2, Data: append(first.GetData(), second.GetData()...)}
-	list := b.done(b.run(commit(c, workpb.CommitPhase_COMMIT_PHASE_LIST, workpb.OutputKind_OUTPUT_KIND_BYTES), reads(pb.LeaseKind_LEASE_KIND_PROCESS, packed)))
-	b.done(b.run(commit(c, workpb.CommitPhase_COMMIT_PHASE_PLACE, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED), reads(pb.LeaseKind_LEASE_KIND_PROCESS, list)))
+	list := b.requireDone(b.runLease(commitStageContext(c, workpb.CommitPhase_COMMIT_PHASE_LIST, workpb.OutputKind_OUTPUT_KIND_BYTES), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PROCESS, packed)))
+	b.requireDone(b.runLease(commitStageContext(c, workpb.CommitPhase_COMMIT_PHASE_PLACE, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PROCESS, list)))
 	names, _ := filepath.Glob(filepath.Join(folder, "*"))
 	text, _ := os.ReadFile(filepath.Join(folder, "part-job-1-00001.txt"))
 	if len(names) != 3 || string(text) != "a\nb\n" {
 		t.Errorf("the folder holds %q, the second file %q", names, text)
 	}
-	b.empty()
+	b.expectNoLeftovers()
 }
 
-func TestAnEndedJobLeavesNoFilesAside(t *testing.T) {
-	b := newBench(t)
+func TestOutputFiles_JobCleanupRemovesUncommitted(t *testing.T) {
+	b := newRunnerFixture(t)
 	around := t.TempDir()
-	c := job(program("cat"))
+	c := newJobContext(commandStep("cat"))
 	c.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: filepath.Join(around, "out")}}
 	c.Stage.Output = workpb.OutputKind_OUTPUT_KIND_FILES
 	c.Plan.SinkMarker, _ = sink.In(nil, c).Mark(t.Context())
-	b.done(b.run(c))
-	if err := errors.Join(b.CloseSteps(1), b.EndJob(1, c)); err != nil {
+	b.requireDone(b.runLease(c))
+	if err := errors.Join(b.CloseJobSteps(1), b.CleanUpJob(1, c)); err != nil {
 		t.Error(err)
 	}
 	if left, _ := os.ReadDir(around); len(left) > 0 {
@@ -293,21 +293,21 @@ func TestAnEndedJobLeavesNoFilesAside(t *testing.T) {
 	}
 }
 
-func TestAPlanIsMade(t *testing.T) {
-	b := newBench(t)
-	o := b.run(job(), reads(pb.LeaseKind_LEASE_KIND_PLAN))
-	if b.done(o) != nil || len(o.GetPlan().GetNotes()) != 1 || !slices.Contains(o.GetPlan().GetStages()[0].GetRequires(), protocol.PlanRequirement()) {
+func TestPlanLease_ReturnsPlanAndRecoversPanic(t *testing.T) {
+	b := newRunnerFixture(t)
+	o := b.runLease(newJobContext(), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PLAN))
+	if b.requireDone(o) != nil || len(o.GetPlan().GetNotes()) != 1 || !slices.Contains(o.GetPlan().GetStages()[0].GetRequires(), protocol.PlanRequirement()) {
 		t.Errorf("the outcome is %v", o)
 	}
-	b.Config.Plan = func(context.Context, *workpb.JobContext, *uploads.Files, int) (*workpb.Plan, error) { panic("no plan") }
-	if o := b.run(job(), reads(pb.LeaseKind_LEASE_KIND_PLAN)); o.GetPlan() != nil ||
+	b.Config.PlanJob = func(context.Context, *workpb.JobContext, *uploads.Files, int) (*workpb.Plan, error) { panic("no plan") }
+	if o := b.runLease(newJobContext(), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PLAN)); o.GetPlan() != nil ||
 		!strings.Contains(o.GetFailure().GetMessage(), "no plan") {
 		t.Errorf("a planner that panics gives %v", o)
 	}
 }
 
 // Each kind of failure gets its own class, and leaves no files or objects behind.
-func TestEveryFailureHasItsClass(t *testing.T) {
+func TestFailure_IsClassifiedAndLeavesNoFiles(t *testing.T) {
 	full := &os.PathError{Op: "write", Path: "/data/out/x", Err: syscall.ENOSPC}
 	for name, test := range map[string]struct {
 		err   error // the step's error
@@ -328,9 +328,9 @@ func TestEveryFailureHasItsClass(t *testing.T) {
 		"no error": {nil, ErrRevoked, pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(t)
+			b := newRunnerFixture(t)
 			ctx, cancel := context.WithCancelCause(t.Context())
-			b.steps["fails"] = attemptFunc(func(_ context.Context, a *processor.Attempt, _ processor.Input, out processor.Output) error {
+			b.stepsByFunction["fails"] = stepFunc(func(_ context.Context, a *processor.Attempt, _ processor.Input, out processor.Output) error {
 				if _, err := a.TempDir(); err != nil {
 					return err
 				}
@@ -342,56 +342,56 @@ func TestEveryFailureHasItsClass(t *testing.T) {
 				}
 				return test.err
 			})
-			o := b.runIn(ctx, job(function("fails")), func(l *workpb.Lease) { l.Timeout = durationpb.New(3 * time.Second) })
+			o := b.runLeaseWithContext(ctx, newJobContext(functionStep("fails")), func(l *workpb.Lease) { l.Timeout = durationpb.New(3 * time.Second) })
 			if o.GetClass() != test.class || !strings.Contains(o.GetFailure().GetMessage(), test.says) {
 				t.Errorf("the outcome is %v, want %s and %q", o, test.class, test.says)
 			}
 			if o.GetOutput() != nil || o.GetCounters() != nil {
 				t.Errorf("a failure has output %v and counters %v", o.GetOutput(), o.GetCounters())
 			}
-			b.empty()
+			b.expectNoLeftovers()
 		})
 	}
 }
 
 // If someone removes the temporary folder, no batch fails: the batch is returned, and the next attempt succeeds.
-func TestTemporaryFilesAreRemoved(t *testing.T) {
-	b := newBench(t)
-	b.steps["spills"] = attemptFunc(func(_ context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
+func TestFailure_DeletedTempFolderReturnsBatch(t *testing.T) {
+	b := newRunnerFixture(t)
+	b.stepsByFunction["spills"] = stepFunc(func(_ context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
 		_, err := a.TempDir()
 		return err
 	})
-	if err := os.RemoveAll(b.Temp.Path()); err != nil {
+	if err := os.RemoveAll(b.TempFolder.Path()); err != nil {
 		t.Fatal(err)
 	}
 	for _, class := range []pb.OutcomeClass{pb.OutcomeClass_OUTCOME_CLASS_RETURNED, pb.OutcomeClass_OUTCOME_CLASS_DONE} {
-		if o := b.run(job(function("spills"))); o.GetClass() != class {
+		if o := b.runLease(newJobContext(functionStep("spills"))); o.GetClass() != class {
 			t.Errorf("the outcome is %v, want %s", o, class)
 		}
 	}
 }
 
-func TestWhatWasCancelledBeforeItBeganDoesNothing(t *testing.T) {
-	b := newBench(t)
-	b.steps["never"] = attemptFunc(func(context.Context, *processor.Attempt, processor.Input, processor.Output) error {
+func TestFailure_CancelledLeaseRunsNoStep(t *testing.T) {
+	b := newRunnerFixture(t)
+	b.stepsByFunction["never"] = stepFunc(func(context.Context, *processor.Attempt, processor.Input, processor.Output) error {
 		t.Error("it has begun")
 		return nil
 	})
 	ctx, cancel := context.WithCancelCause(t.Context())
 	cancel(ErrTimeout)
-	o := b.runIn(ctx, job(function("never")))
+	o := b.runLeaseWithContext(ctx, newJobContext(functionStep("never")))
 	if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME || o.GetFailure() == nil {
 		t.Errorf("the outcome is %v", o)
 	}
 }
 
-func TestALeaseThatCannotBeUnderstoodFails(t *testing.T) {
-	b := newBench(t)
+func TestFailure_InvalidLeaseIsRejected(t *testing.T) {
+	b := newRunnerFixture(t)
 	for want, o := range map[string]*workpb.Outcome{
-		"without its job": b.run(nil),
-		"leases of":       b.run(job(), func(l *workpb.Lease) { l.Kind = 99 }),
-		"no step":         b.run(job(function("unknown"))),
-		"unregistered":    b.run(job(program("cat"), function("unregistered"))),
+		"without its job": b.runLease(nil),
+		"leases of":       b.runLease(newJobContext(), func(l *workpb.Lease) { l.Kind = 99 }),
+		"no step":         b.runLease(newJobContext(functionStep("unknown"))),
+		"unregistered":    b.runLease(newJobContext(commandStep("cat"), functionStep("unregistered"))),
 	} {
 		if !strings.Contains(o.GetFailure().GetMessage(), want) {
 			t.Errorf("%q is missing in %v", want, o)
@@ -399,16 +399,16 @@ func TestALeaseThatCannotBeUnderstoodFails(t *testing.T) {
 	}
 }
 
-func TestABatchGetsItsSlots(t *testing.T) {
-	b := newBench(t)
+func TestProcessLease_ScalesThreadsAndMemoryWithSlots(t *testing.T) {
+	b := newRunnerFixture(t)
 	var threads int
 	var memory int64
-	b.steps["look"] = attemptFunc(func(_ context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
+	b.stepsByFunction["look"] = stepFunc(func(_ context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
 		threads, memory = a.Threads, a.MemoryBytes
 		return nil
 	})
-	c := job(function("look"))
-	limited := job(function("look"))
+	c := newJobContext(functionStep("look"))
+	limited := newJobContext(functionStep("look"))
 	limited.Spec.Limits = &pb.Limits{MaxMemoryBytes: 40}
 	for _, test := range []struct {
 		job     *workpb.JobContext
@@ -416,17 +416,17 @@ func TestABatchGetsItsSlots(t *testing.T) {
 		threads int
 		memory  int64
 	}{{c, 1, 1, 100}, {c, 3, 3, 300}, {c, 4, 4, 400}, {limited, 0, 1, 10}, {limited, 9, 4, 40}} {
-		b.done(b.run(test.job, func(l *workpb.Lease) { l.Slots = test.slots }))
+		b.requireDone(b.runLease(test.job, func(l *workpb.Lease) { l.Slots = test.slots }))
 		if threads != test.threads || memory != test.memory {
 			t.Errorf("with %d slots: %d threads and %d bytes, want %d and %d", test.slots, threads, memory, test.threads, test.memory)
 		}
 	}
 }
 
-func TestBadRecordsAreSkippedUpToTheLimit(t *testing.T) {
+func TestDeadLetter_SkipsBadRecordsUpToLimit(t *testing.T) {
 	const bad = 30
-	b := newBench(t)
-	b.steps["skips"] = attemptFunc(func(_ context.Context, a *processor.Attempt, _ processor.Input, out processor.Output) error {
+	b := newRunnerFixture(t)
+	b.stepsByFunction["skips"] = stepFunc(func(_ context.Context, a *processor.Attempt, _ processor.Input, out processor.Output) error {
 		for i := range int64(bad) {
 			if err := a.Skip(&processor.BadRecord{File: "f", Offset: i, Reason: "ragged"}); err != nil {
 				return err
@@ -440,26 +440,26 @@ func TestBadRecordsAreSkippedUpToTheLimit(t *testing.T) {
 		bad - 1: pb.OutcomeClass_OUTCOME_CLASS_FATAL,
 		bad:     pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS,
 	} {
-		o := b.run(job(function("skips")), func(l *workpb.Lease) { l.MaySkip = limit })
+		o := b.runLease(newJobContext(functionStep("skips")), func(l *workpb.Lease) { l.MaySkip = limit })
 		if o.GetClass() != class || len(o.GetFailure().GetBadRecords()) != 20 {
 			t.Errorf("with %d allowed the outcome is %v", limit, o)
 		}
 		if class != pb.OutcomeClass_OUTCOME_CLASS_FATAL && o.GetCounters().GetRecordsSkipped() != bad {
 			t.Errorf("counted %v", o.GetCounters())
 		}
-		b.empty()
+		b.expectNoLeftovers()
 	}
 }
 
 // A damaged input fails the job at once, no matter how a step handles the read error. If the failure were not
 // fatal, it would use up retries, count against the worker, or dead-letter records.
-func TestDamagedInputIsFatal(t *testing.T) {
-	b := newBench(t)
+func TestFailure_CorruptInputIsFatal(t *testing.T) {
+	b := newRunnerFixture(t)
 	damaged := storetest.NewDamaged(b.Store)
 	b.Store = damaged
-	large := b.done(b.run(job(program("seq", "100000"))))
+	large := b.requireDone(b.runLease(newJobContext(commandStep("seq", "100000"))))
 	damaged.Flip(large.GetObject(), large.GetObjectBytes()/2, storetest.Always)
-	b.steps["skips"] = attemptFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, _ processor.Output) error {
+	b.stepsByFunction["skips"] = stepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, _ processor.Output) error {
 		text, err := in.Parts[0].Open(ctx)
 		if err != nil {
 			return err
@@ -468,33 +468,33 @@ func TestDamagedInputIsFatal(t *testing.T) {
 		_, err = io.ReadAll(text)
 		return a.Skip(&processor.BadRecord{Reason: fmt.Sprint(err)})
 	})
-	for _, step := range []*workpb.Step{program("cat"), function("skips")} {
-		o := b.run(job(step), reads(pb.LeaseKind_LEASE_KIND_PROCESS, large), func(l *workpb.Lease) { l.MaySkip = 5 })
+	for _, step := range []*workpb.Step{commandStep("cat"), functionStep("skips")} {
+		o := b.runLease(newJobContext(step), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PROCESS, large), func(l *workpb.Lease) { l.MaySkip = 5 })
 		if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_FATAL || o.GetLetters() != nil || !strings.Contains(o.GetFailure().GetMessage(), large.GetObject()) {
 			t.Errorf("%v: the outcome is %v", step, o)
 		}
 	}
 }
 
-func TestAFullDiskIsNamed(t *testing.T) {
-	r := newBench(t).Runner
+func TestFailure_IdentifiesWhichDiskIsFull(t *testing.T) {
+	r := newRunnerFixture(t).Runner
 	toFolder := &workpb.JobContext{Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}}}
 	in := func(folder string) error { return &os.PathError{Op: "write", Path: folder + "/x", Err: syscall.ENOSPC} }
 	for _, test := range []struct {
 		kind *note.Kind
 		err  error
 	}{
-		{note.WorkerDiskFull, in(r.Temp.Path())},
-		{note.WorkerDiskFull, fmt.Errorf("%w (could not write %s/spilled)", syscall.ENOSPC, r.Temp.Path())},
+		{note.WorkerDiskFull, in(r.TempFolder.Path())},
+		{note.WorkerDiskFull, fmt.Errorf("%w (could not write %s/spilled)", syscall.ENOSPC, r.TempFolder.Path())},
 		{note.StoreFull, fmt.Errorf("create x: %w", store.FullError{Reason: "y"})},
 		{note.OutputFull, in("/out")},
 	} {
-		if _, failure := r.classify(t.Context(), test.err, nil, toFolder); !test.kind.Caused(failure) {
+		if _, failure := r.classifyError(t.Context(), test.err, nil, toFolder); !test.kind.Caused(failure) {
 			t.Errorf("%v: got %v, want %s", test.err, failure, test.kind.Name)
 		}
 	}
-	r.Roots = roots.OfHost(struct{ roots.Origin }{})
-	if _, failure := r.classify(t.Context(), in(r.Temp.Path()), nil, toFolder); !note.HostDiskFull.Caused(failure) {
+	r.DataRoots = roots.OfHost(struct{ roots.Origin }{})
+	if _, failure := r.classifyError(t.Context(), in(r.TempFolder.Path()), nil, toFolder); !note.HostDiskFull.Caused(failure) {
 		t.Errorf("on a host: got %v", failure)
 	}
 }

@@ -21,121 +21,121 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// batch is the state of an attempt that runs a stage's steps. All of this state is in one struct, because
+// batchRun is the state of an attempt that runs a stage's steps. All of this state is in one struct, because
 // allocations are most of the cost of a small batch.
-type batch struct {
-	runner  *Runner
-	lease   *workpb.Lease
-	job     *workpb.JobContext
-	live    *Live
-	outcome *workpb.Outcome
+type batchRun struct {
+	runner   *Runner
+	lease    *workpb.Lease
+	job      *workpb.JobContext
+	progress *ProgressTracker
+	outcome  *workpb.Outcome
 
-	attempt  processor.Attempt
-	tap      tap
-	letters  letters
-	wider    restart
-	repeated int64 // the number of records that were called more than once
-	idle     bool  // a step has returned processor.ErrNothingToDo
+	stepAttempt         processor.Attempt
+	outputCounter       recordCounter
+	deadLetters         deadLetterWriter
+	widenings           wideningCollector
+	repeatedRecordCount int64 // the number of records that were called more than once
+	hadNothingToDo      bool  // a step has returned processor.ErrNothingToDo
 
-	tempOnce sync.Once
-	tempPath string // empty until a step asks for the folder
-	tempErr  error
+	tempDirOnce sync.Once
+	tempDirPath string // empty until a step asks for the folder
+	tempDirErr  error
 }
 
-// describe fills in the processor.Attempt that the steps see.
-func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
+// initStepAttempt fills in the processor.Attempt that the steps see.
+func (b *batchRun) initStepAttempt(files *uploads.Files, reads []processor.Read) {
 	r := b.runner
 	lease := b.lease
 	job := b.job
-	live := b.live
+	progress := b.progress
 	cut := job.GetStage().GetCut()
 	slots := min(max(int(lease.GetSlots()), 1), r.Slots)
-	b.attempt = processor.Attempt{
+	b.stepAttempt = processor.Attempt{
 		JobID: job.GetJobId(), Stage: job.GetStage().GetName(), Params: job.GetSpec().GetParams(),
 		Batch: uint64(lease.GetBatch()), Number: lease.GetAttempt(),
 		Position: lease.GetRange().GetFrom(), EndPosition: lease.GetRange().GetTo(),
-		TimeZone: job.GetSpec().GetTimeZone(), Threads: slots, MemoryBytes: r.memory(job) * int64(slots) / int64(r.Slots),
-		OnlyBatch: onlyBatch(lease, job.GetStage()), Reads: reads, Programs: files.Programs, ModuleRoot: files.ModuleRoot,
-		Read: live.read, Delivered: live.delivered, Status: live.setStatus, Count: live.count, Note: live.note,
+		TimeZone: job.GetSpec().GetTimeZone(), Threads: slots, MemoryBytes: r.usableMemoryBytes(job) * int64(slots) / int64(r.Slots),
+		OnlyBatch: isOnlyBatchOfStage(lease, job.GetStage()), Reads: reads, Programs: files.Programs, ModuleRoot: files.ModuleRoot,
+		Read: progress.addInputRead, Delivered: progress.addSinkDeliveries, Status: progress.setStatus, Count: progress.addToCustomCounter, Note: progress.addNote,
 		MaySkip: lease.GetMaySkip() > 0, Divisible: cut.GetRule() != workpb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
-		Skip: b.skip, Log: b.log, TempDir: b.tempDir, Show: live.show, Shutdown: live.Shutdown,
+		Skip: b.skipBadRecord, Log: b.logProgramOutput, TempDir: b.ensureTempDir, Show: progress.setRunningProgram, Shutdown: progress.Shutdown,
 		TriesElsewhere: lease.GetTriesElsewhere(),
-		CheckDisk:      func(stderr string) string { return r.checkDisk(live, stderr) },
+		CheckDisk:      func(stderr string) string { return r.diagnoseFullDisk(progress, stderr) },
 		Last:           func() { b.outcome.Last = true },
 		Replan:         func(stages []*workpb.StagePlan) { b.outcome.Plan = &workpb.Plan{Stages: stages} },
 	}
-	if origin := r.Roots.Origin(); origin != nil {
-		b.attempt.ModuleRoot = func() (string, error) { return origin.Path("/"), nil }
+	if origin := r.DataRoots.Origin(); origin != nil {
+		b.stepAttempt.ModuleRoot = func() (string, error) { return origin.Path("/"), nil }
 	}
 	if cut.GetSerial() {
-		b.attempt.Stream, b.attempt.LogNote = live.setStream, func(n *pb.Note) { b.appendLog([]byte(n.GetText() + "\n")) }
+		b.stepAttempt.Stream, b.stepAttempt.LogNote = progress.setStreamStatus, func(n *pb.Note) { b.appendToJobLog([]byte(n.GetText() + "\n")) }
 	}
-	b.attempt.MaySkipInvocations = (b.attempt.MaySkip || lease.GetMaySkipInvocations()) && !job.GetStage().GetInvocations().GetOfItems()
+	b.stepAttempt.MaySkipInvocations = (b.stepAttempt.MaySkip || lease.GetMaySkipInvocations()) && !job.GetStage().GetInvocations().GetOfItems()
 	if job.GetStage().GetByItem() {
-		b.attempt.Single = &processor.Single{}
+		b.stepAttempt.Single = &processor.Single{}
 	}
-	b.attempt.MemoryRemedy = advice.ForQueryMemory(job.GetSpec(), job.GetStage())
-	b.attempt.LeasedGPUs = needs.Devices(lease.GetGpus())
-	if r.Permit != nil {
-		b.attempt.PermitStep = b.permit
+	b.stepAttempt.MemoryRemedy = advice.ForQueryMemory(job.GetSpec(), job.GetStage())
+	b.stepAttempt.LeasedGPUs = needs.Devices(lease.GetGpus())
+	if r.AwaitRatePermit != nil {
+		b.stepAttempt.PermitStep = b.awaitRatePermit
 	}
 }
 
-// permit waits until a step's rate allows one more call.
-func (b *batch) permit(ctx context.Context, step uint32) error {
+// awaitRatePermit waits until a step's rate allows one more call.
+func (b *batchRun) awaitRatePermit(ctx context.Context, step uint32) error {
 	began := time.Now()
-	err := b.runner.Permit(ctx, b.job.GetJob(), step)
-	b.live.rateWait.Add(int64(time.Since(began)))
+	err := b.runner.AwaitRatePermit(ctx, b.job.GetJob(), step)
+	b.progress.rateWaitNanos.Add(int64(time.Since(began)))
 	return err
 }
 
-func (b *batch) skip(bad *processor.BadRecord) error {
-	if b.wider.take(bad) {
+func (b *batchRun) skipBadRecord(bad *processor.BadRecord) error {
+	if b.widenings.tryWidenFor(bad) {
 		// The job will restart with wider types. Keep reading, because the rest of the batch may need even wider
 		// ones.
 		return nil
 	}
 	// A stream must fail at the first bad record over the limit, because its results become visible immediately.
-	atOnce := b.job.GetStage().GetCut().GetSerial()
-	b.live.keepFirstCall(bad)
-	if err := b.live.skip(format.ReportOf(bad), b.lease, atOnce); err != nil {
+	failImmediately := b.job.GetStage().GetCut().GetSerial()
+	b.progress.recordFirstFailedCall(bad)
+	if err := b.progress.countBadRecord(format.ReportOf(bad), b.lease, failImmediately); err != nil {
 		return err
 	}
-	return b.letters.skipped(bad)
+	return b.deadLetters.addSkippedRecord(bad)
 }
 
-func (b *batch) appendLog(text []byte) {
-	b.runner.Logs.Append(b.runner.Proof(b.lease), b.job.GetStage().GetName(), uint64(b.lease.GetBatch()), b.lease.GetAttempt(), text)
+func (b *batchRun) appendToJobLog(text []byte) {
+	b.runner.JobLogs.Append(b.runner.LeaseProof(b.lease), b.job.GetStage().GetName(), uint64(b.lease.GetBatch()), b.lease.GetAttempt(), text)
 }
 
-func (b *batch) log(text []byte) {
-	b.appendLog(text)
-	if b.runner.ProgramOutput != nil {
-		b.runner.ProgramOutput(&pb.LogEntry{
-			Time: timestamppb.Now(), Worker: b.runner.Worker, Stage: b.job.GetStage().GetName(),
+func (b *batchRun) logProgramOutput(text []byte) {
+	b.appendToJobLog(text)
+	if b.runner.OnProgramOutput != nil {
+		b.runner.OnProgramOutput(&pb.LogEntry{
+			Time: timestamppb.Now(), Worker: b.runner.WorkerName, Stage: b.job.GetStage().GetName(),
 			Batch: uint64(b.lease.GetBatch()), Attempt: b.lease.GetAttempt(), Text: strings.ToValidUTF8(string(text), "\uFFFD"),
 		})
 	}
 }
 
-// tempDir creates the temporary folder on first use, because creating it takes longer than a small batch.
-func (b *batch) tempDir() (string, error) {
-	b.tempOnce.Do(func() { b.tempPath, b.tempErr = os.MkdirTemp(b.runner.Temp.Path(), "temp-") })
-	return b.tempPath, b.tempErr
+// ensureTempDir creates the temporary folder on first use, because creating it takes longer than a small batch.
+func (b *batchRun) ensureTempDir() (string, error) {
+	b.tempDirOnce.Do(func() { b.tempDirPath, b.tempDirErr = os.MkdirTemp(b.runner.TempFolder.Path(), "temp-") })
+	return b.tempDirPath, b.tempDirErr
 }
 
-func (b *batch) removeTempDir() {
-	if err := sandboxdir.Discard(b.tempPath); err != nil {
-		slog.Warn("temporary files could not be removed", "folder", b.tempPath, "error", err)
+func (b *batchRun) removeTempDir() {
+	if err := sandboxdir.Discard(b.tempDirPath); err != nil {
+		slog.Warn("temporary files could not be removed", "folder", b.tempDirPath, "error", err)
 	}
 }
 
-// noteOfSource records a note from the source's reader. If the note explains why the reader is waiting, it is
+// handleSourceNote records a note from the source's reader. If the note explains why the reader is waiting, it is
 // logged instead, because a recorded note reaches the user only when the batch ends.
-func (b *batch) noteOfSource(n *pb.Note) {
+func (b *batchRun) handleSourceNote(n *pb.Note) {
 	if note.WaitingForTransactions.Is(n) {
-		b.log([]byte(n.GetText() + "\n"))
+		b.logProgramOutput([]byte(n.GetText() + "\n"))
 		return
 	}
-	b.live.note(n)
+	b.progress.addNote(n)
 }

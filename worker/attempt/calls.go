@@ -17,41 +17,41 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// calling runs a batch of a stage that calls the user's code for each record. Such a batch may stop before any of
+// callBatchRun runs a batch of a stage that calls the user's code for each record. Such a batch may stop before any of
 // its records, while the reader has already read further. So the step that makes the calls counts the records, and
 // the reader doesn't. If the reader finds bad records, they are held back until it is known whether they come
 // before the stop.
-type calling struct {
-	*batch
-	source *source.Reader
-	stopAt source.Located // the record before which the batch has stopped
+type callBatchRun struct {
+	*batchRun
+	sourceReader *source.Reader
+	stopPosition source.Located // the record before which the batch has stopped
 
-	mu     sync.Mutex
-	unread []*processor.BadRecord
-	last   *lastRecord // set if the batch has given up the rest of its range
-	ended  bool        // the steps have returned, or were abandoned
+	mu                sync.Mutex
+	unreadableRecords []*processor.BadRecord
+	lastKeptRecord    *locatedRecord // set if the batch has given up the rest of its range
+	stepsEnded        bool           // the steps have returned, or were abandoned
 }
 
-// lastRecord is the last record that a batch keeps when it gives up the rest of its range.
-type lastRecord struct {
+// locatedRecord is the last record that a batch keeps when it gives up the rest of its range.
+type locatedRecord struct {
 	processor.Mark
 	source.Located
 }
 
-// run runs the steps. It adds their timing to the outcome, and the position at which the batch has stopped, if
+// runCallSteps runs the steps. It adds their timing to the outcome, and the position at which the batch has stopped, if
 // any.
-func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.Link, in processor.Input, out processor.Output) error {
+func (c *callBatchRun) runCallSteps(ctx context.Context, instantFailureStreak *atomic.Int64, links []chain.Link, in processor.Input, out processor.Output) error {
 	started := time.Now()
 	planned := c.job.GetStage().GetCalls()
 	rules := processor.CallRules{
-		Retries: int(planned.GetRetries()), For: c.lease.GetCallFor().AsDuration(), Futile: futile,
-		MayStop:    planned.GetMayStop() && c.source.MayLocate(c.lease.GetSplits()),
-		Locate:     func(mark processor.Mark) bool { return c.locate(ctx, mark) },
+		Retries: int(planned.GetRetries()), For: c.lease.GetCallFor().AsDuration(), Futile: instantFailureStreak,
+		MayStop:    planned.GetMayStop() && c.sourceReader.MayLocate(c.lease.GetSplits()),
+		Locate:     func(mark processor.Mark) bool { return c.trySetStopPosition(ctx, mark) },
 		FirstRetry: int(c.lease.GetFirstRetry()), MayPostpone: c.lease.GetMayPostpone(),
 		HasSuccessfulCall: c.lease.GetHasSuccessfulCall(),
 	}
 	if c.lease.GetMayReturnRecords() {
-		rules.ReturnRecords = func(last processor.Mark) bool { return c.returnRecords(ctx, last) }
+		rules.ReturnRecords = func(last processor.Mark) bool { return c.tryReturnRecordsAfter(ctx, last) }
 	}
 	if c.lease.GetLastCall() {
 		rules.Retries = 0
@@ -60,13 +60,13 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	limits := jobspec.AllLimits(c.job.GetSpec())
 	rules.Timeout = limits.OfCalls(c.job.GetStage()).GetTimeout().AsDuration()
 	calls := processor.NewCalls(rules)
-	c.live.calls.Store(calls)
-	c.attempt.Calls = calls.Later()
+	c.progress.callTracker.Store(calls)
+	c.stepAttempt.Calls = calls.Later()
 	if rules.MayStop {
-		links = c.stoppable(links, int(planned.GetStep()), calls)
+		links = c.makeChainStoppable(links, int(planned.GetStep()), calls)
 	}
-	err := c.runSteps(ctx, c.withOwnRules(links, limits), in, out)
-	c.endReturning()
+	err := c.runSteps(ctx, c.withPerStepCallRules(links, limits), in, out)
+	c.disableRecordReturn()
 	report := calls.Report()
 	c.outcome.Calls = calls.Items()
 	c.outcome.CallRetries = report.Retries
@@ -88,119 +88,119 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	if !report.Began.IsZero() && rules.For > 0 {
 		c.outcome.Seeking = durationpb.New(report.Began.Sub(started) - report.LoadingFirst)
 	}
-	c.repeated = report.Repeated
+	c.repeatedRecordCount = report.Repeated
 	if report.Failure != nil && report.Postponed == nil && rules.Retries > 0 {
 		// Leave out the failed record. It is counted as repeated later, when it is dead-lettered.
-		c.repeated = max(c.repeated-1, 0)
+		c.repeatedRecordCount = max(c.repeatedRecordCount-1, 0)
 	}
 	if !rules.MayStop {
 		return nil
 	}
-	return c.settle(report, in)
+	return c.finalizeStopAndCounts(report, in)
 }
 
-// locate finds the position of the record at mark, and stores it in c.stopAt. It reports whether the record has a
+// trySetStopPosition finds the position of the record at mark, and stores it in c.stopAt. It reports whether the record has a
 // position of its own. It ignores read errors, because the batch's own reader reports them.
-func (c *calling) locate(ctx context.Context, mark processor.Mark) bool {
+func (c *callBatchRun) trySetStopPosition(ctx context.Context, mark processor.Mark) bool {
 	var err error
-	c.stopAt, err = c.find(ctx, mark)
+	c.stopPosition, err = c.locateRecord(ctx, mark)
 	return err == nil
 }
 
-func (c *calling) find(ctx context.Context, mark processor.Mark) (source.Located, error) {
+func (c *callBatchRun) locateRecord(ctx context.Context, mark processor.Mark) (source.Located, error) {
 	if splits := c.lease.GetSplits(); len(splits) > 0 {
-		return c.source.Locate(ctx, splits, mark)
+		return c.sourceReader.Locate(ctx, splits, mark)
 	}
 	return source.Located{From: mark.Index, To: mark.Index + 1}, nil
 }
 
-// returnRecords gives the part of the batch's range after a record back to the coordinator. It reports whether it has
+// tryReturnRecordsAfter gives the part of the batch's range after a record back to the coordinator. It reports whether it has
 // given back any positions.
-func (c *calling) returnRecords(ctx context.Context, last processor.Mark) bool {
-	at, err := c.find(ctx, last)
+func (c *callBatchRun) tryReturnRecordsAfter(ctx context.Context, last processor.Mark) bool {
+	at, err := c.locateRecord(ctx, last)
 	from := c.lease.GetRange().GetFrom() + at.To
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if err != nil || c.ended || from >= c.lease.GetRange().GetTo() {
+	if err != nil || c.stepsEnded || from >= c.lease.GetRange().GetTo() {
 		return false
 	}
-	c.last = &lastRecord{last, at}
+	c.lastKeptRecord = &locatedRecord{last, at}
 	c.outcome.ReturnedFrom = from
-	c.live.returnedFrom.Store(from)
-	if c.live.WantsSlots != nil {
-		c.live.WantsSlots()
+	c.progress.returnedFromPosition.Store(from)
+	if c.progress.OnUrgentProgress != nil {
+		c.progress.OnUrgentProgress()
 	}
 	return true
 }
 
-// endReturning makes later calls of returnRecords fail. Otherwise an abandoned step could still change the outcome.
-func (c *calling) endReturning() {
+// disableRecordReturn makes later calls of tryReturnRecordsAfter fail. Otherwise an abandoned step could still change the outcome.
+func (c *callBatchRun) disableRecordReturn() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.ended = true
+	c.stepsEnded = true
 }
 
-// stoppable returns a copy of links that lets the batch stop early. The parameter caller is the index of the step
+// makeChainStoppable returns a copy of links that lets the batch stop early. The parameter caller is the index of the step
 // that makes the calls and decides where to stop.
-func (c *calling) stoppable(links []chain.Link, caller int, calls *processor.Calls) []chain.Link {
+func (c *callBatchRun) makeChainStoppable(links []chain.Link, callerIndex int, calls *processor.Calls) []chain.Link {
 	links = slices.Clone(links)
-	for i := range links[:caller] {
+	for i := range links[:callerIndex] {
 		links[i].Stops = true
-		links[i].Step = adapted{links[i].Step, func(a *processor.Attempt) {
+		links[i].Step = attemptOverrideStep{links[i].Step, func(a *processor.Attempt) {
 			a.Read = func(int64, int64) {}
-			a.Skip = c.hold
-			a.Unread = c.hold
+			a.Skip = c.deferUnreadableRecord
+			a.Unread = c.deferUnreadableRecord
 		}}
 	}
-	links[caller].Step = adapted{links[caller].Step, func(a *processor.Attempt) {
-		a.Read = c.attempt.Read
-		a.Unread = c.hold
+	links[callerIndex].Step = attemptOverrideStep{links[callerIndex].Step, func(a *processor.Attempt) {
+		a.Read = c.stepAttempt.Read
+		a.Unread = c.deferUnreadableRecord
 		a.Calls = calls
 	}}
 	return links
 }
 
-// adapted is a step that runs with a modified copy of the attempt.
-type adapted struct {
+// attemptOverrideStep is a step that runs with a modified copy of the attempt.
+type attemptOverrideStep struct {
 	processor.Step
-	adapt func(*processor.Attempt)
+	overrideAttempt func(*processor.Attempt)
 }
 
 // Run runs the step with an adapted copy of the attempt.
-func (s adapted) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+func (s attemptOverrideStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	own := *a
-	s.adapt(&own)
+	s.overrideAttempt(&own)
 	return s.Step.Run(ctx, &own, in, out)
 }
 
-// hold saves a record that could not be read. The method settle later counts the record, if it belongs to the
+// deferUnreadableRecord saves a record that could not be read. The method settle later counts the record, if it belongs to the
 // batch.
-func (c *calling) hold(bad *processor.BadRecord) error {
+func (c *callBatchRun) deferUnreadableRecord(bad *processor.BadRecord) error {
 	own := *bad
 	own.Record = slices.Clone(bad.Record)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.unread = append(c.unread, &own)
+	c.unreadableRecords = append(c.unreadableRecords, &own)
 	return nil
 }
 
-// settle counts the batch's input bytes and unreadable records. If the batch has stopped early or given up the
+// finalizeStopAndCounts counts the batch's input bytes and unreadable records. If the batch has stopped early or given up the
 // rest of its range, settle counts only up to that point.
-func (c *calling) settle(report processor.CallReport, in processor.Input) error {
+func (c *callBatchRun) finalizeStopAndCounts(report processor.CallReport, in processor.Input) error {
 	var bytes int64
 	for _, part := range in.Parts {
 		bytes += part.Bytes
 	}
-	if splits := c.lease.GetSplits(); c.last != nil {
-		bytes = c.last.BytesTo
+	if splits := c.lease.GetSplits(); c.lastKeptRecord != nil {
+		bytes = c.lastKeptRecord.BytesTo
 		if len(splits) > 0 {
-			c.forgetFrom(c.last.Mark, splits[c.last.Split+1:])
+			c.dropUnreadableFrom(c.lastKeptRecord.Mark, splits[c.lastKeptRecord.Split+1:])
 		}
 	}
 	if mark := report.Stop; mark != nil {
-		at := c.stopAt
+		at := c.stopPosition
 		if splits := c.lease.GetSplits(); len(splits) > 0 {
-			c.forgetFrom(*mark, splits[at.Split+1:])
+			c.dropUnreadableFrom(*mark, splits[at.Split+1:])
 		}
 		start := c.lease.GetRange().GetFrom()
 		bytes = at.BytesBefore
@@ -211,30 +211,30 @@ func (c *calling) settle(report processor.CallReport, in processor.Input) error 
 			c.outcome.Stop.Call = report.StopItem
 		}
 	}
-	c.live.bytes.Store(bytes)
-	for _, bad := range c.unread {
-		if err := c.attempt.SkipUnread(bad); err != nil {
+	c.progress.bytesRead.Store(bytes)
+	for _, bad := range c.unreadableRecords {
+		if err := c.stepAttempt.SkipUnread(bad); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// forgetFrom drops the unreadable records at or after a mark. The parameter later lists the batch's splits that
+// dropUnreadableFrom drops the unreadable records at or after a mark. The parameter later lists the batch's splits that
 // follow the split with the mark.
-func (c *calling) forgetFrom(mark processor.Mark, later []*workpb.Split) {
+func (c *callBatchRun) dropUnreadableFrom(mark processor.Mark, laterSplits []*workpb.Split) {
 	files := map[string]bool{}
-	for _, s := range later {
+	for _, s := range laterSplits {
 		files[s.GetSource().Place()] = true
 	}
-	c.unread = slices.DeleteFunc(c.unread, func(bad *processor.BadRecord) bool {
+	c.unreadableRecords = slices.DeleteFunc(c.unreadableRecords, func(bad *processor.BadRecord) bool {
 		return bad.Offset >= 0 && (files[bad.File] || bad.File == mark.File && bad.Offset >= mark.Offset)
 	})
 }
 
-// stoppedAtStart reports whether the batch has stopped at its first record, because that record has failed. Such a
+// hasStoppedAtFirstRecord reports whether the batch has stopped at its first record, because that record has failed. Such a
 // batch has no output.
-func (b *batch) stoppedAtStart() bool {
+func (b *batchRun) hasStoppedAtFirstRecord() bool {
 	stop := b.outcome.GetStop()
 	return stop != nil && stop.GetAt() == b.lease.GetRange().GetFrom()
 }

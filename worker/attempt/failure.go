@@ -19,17 +19,17 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// classify returns the class and the failure for an attempt's error.
-func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, job *workpb.JobContext) (pb.OutcomeClass, *pb.Failure) {
+// classifyError returns the class and the failure for an attempt's error.
+func (r *Runner) classifyError(ctx context.Context, err error, lease *workpb.Lease, job *workpb.JobContext) (pb.OutcomeClass, *pb.Failure) {
 	failure, classified := errors.AsType[*processor.Failure](err)
 	if !classified {
 		failure = source.RequestFailure(err)
 		classified = failure != nil
 	}
 	cause := context.Cause(ctx)
-	switch stopped, byFailure := errors.AsType[*processor.Failure](cause); {
-	case byFailure:
-		return stopped.Class, stopped.Detail
+	switch cancelFailure, cancelledWithFailure := errors.AsType[*processor.Failure](cause); {
+	case cancelledWithFailure:
+		return cancelFailure.Class, cancelFailure.Detail
 	case errors.Is(cause, ErrTimeout):
 		what := "the batch"
 		whose := "that the job allows"
@@ -46,7 +46,7 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 			f.Detail.Detail = failure.Detail.GetDetail()
 			f.Detail.Output = failure.Detail.GetOutput()
 		}
-		f.Detail.FailedInvocation = isOneInvocation(job.GetStage())
+		f.Detail.FailedInvocation = hasOneInvocationPerBatch(job.GetStage())
 		if f.Detail.FailedInvocation {
 			f.TimedOut(lease.GetTimeout().AsDuration())
 		}
@@ -62,7 +62,7 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 	case classified:
 		return failure.Class, failure.Detail
 	case temp.IsFull(err):
-		full := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL, r.fullDisk(err, job))
+		full := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL, r.diskFullNote(err, job))
 		return full.Class, full.Detail
 	}
 	message := err.Error()
@@ -72,37 +72,37 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 	return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, &pb.Failure{Message: message, ExitStatus: -1}
 }
 
-// checkDisk implements processor.Attempt.CheckDisk. The failure keeps its class, because the program has run: the
+// diagnoseFullDisk implements processor.Attempt.CheckDisk. The failure keeps its class, because the program has run: the
 // ledger's rule of blame decides whether another host tries it.
-func (r *Runner) checkDisk(live *Live, stderr string) string {
+func (r *Runner) diagnoseFullDisk(progress *ProgressTracker, stderr string) string {
 	state := "is full"
 	switch {
-	case r.Temp.Full():
-		live.diskFull.Store(true)
+	case r.TempFolder.Full():
+		progress.sawFullDisk.Store(true)
 	case temp.MentionsFull(stderr): // the program may have deleted its files, or filled another disk
 		state = "may have been full"
 	default:
 		return ""
 	}
 	remedy := "set TMPDIR, or a worker's --temp-dir, to a folder with more room"
-	if r.Roots.Origin() != nil {
+	if r.DataRoots.Origin() != nil {
 		remedy = "make room on that host, or set its TMPDIR, or temp-dir in ~/.config/millrace/config.yaml there"
 	}
-	return fmt.Sprintf("; the temporary folder %s %s: %s", r.Temp.Parent(), state, remedy)
+	return fmt.Sprintf("; the temporary folder %s %s: %s", r.TempFolder.Parent(), state, remedy)
 }
 
-// fullDisk returns a note that says which disk is full, for an error that a full disk has caused. It has to search
+// diskFullNote returns a note that says which disk is full, for an error that a full disk has caused. It has to search
 // the error's text for the path, because DuckDB's errors have the path nowhere else.
-func (r *Runner) fullDisk(err error, job *workpb.JobContext) *pb.Note {
+func (r *Runner) diskFullNote(err error, job *workpb.JobContext) *pb.Note {
 	if full, ok := errors.AsType[store.FullError](err); ok {
 		return note.StoreFull.New("reason", full.Reason)
 	}
 	kind := note.WorkerDiskFull
 	// A host of `run --ssh` needs different advice, because the flags and variables of `run` don't apply to it.
-	if r.Roots.Origin() != nil {
+	if r.DataRoots.Origin() != nil {
 		kind = note.HostDiskFull
 	}
-	if job.GetSpec().GetSink().GetFiles() != nil && !strings.Contains(err.Error(), r.Temp.Path()) {
+	if job.GetSpec().GetSink().GetFiles() != nil && !strings.Contains(err.Error(), r.TempFolder.Path()) {
 		kind = note.OutputFull
 	}
 	if at, ok := errors.AsType[*fs.PathError](err); ok {
@@ -111,20 +111,20 @@ func (r *Runner) fullDisk(err error, job *workpb.JobContext) *pb.Note {
 	return kind.New("reason", err.Error())
 }
 
-// checkTemp checks whether a problem with the temporary folder has caused an attempt's error. If so, it returns a
+// recoverTempFolder checks whether a problem with the temporary folder has caused an attempt's error. If so, it returns a
 // failure of the class RETURNED, which gives the batch back to the coordinator. Otherwise it returns the error.
-func (r *Runner) checkTemp(ctx context.Context, err error, generation int) error {
-	reason, fault := r.Temp.Recover(ctx, err, generation)
+func (r *Runner) recoverTempFolder(ctx context.Context, err error, generation int) error {
+	reason, recoverErr := r.TempFolder.Recover(ctx, err, generation)
 	if reason != "" {
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETURNED, "%s", reason)
 	}
-	return errors.Join(err, fault)
+	return errors.Join(err, recoverErr)
 }
 
-// withoutFreeRerun changes a failure's class from INELIGIBLE to UNAVAILABLE if the batch allows no retries. The
+// forbidUncountedRerun changes a failure's class from INELIGIBLE to UNAVAILABLE if the batch allows no retries. The
 // failure then uses up the batch's only attempt. With INELIGIBLE, the ledger would assume that the batch's program has
 // not started, and would run the batch again on another worker.
-func withoutFreeRerun(failed *processor.Failure, lease *workpb.Lease, job *workpb.JobContext) *processor.Failure {
+func forbidUncountedRerun(failed *processor.Failure, lease *workpb.Lease, job *workpb.JobContext) *processor.Failure {
 	retries := jobspec.AllLimits(job.GetSpec()).OfBatches(job.GetStage()).Retries
 	noRetries := retries != nil && *retries == 0
 	if noRetries && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE {
@@ -133,10 +133,10 @@ func withoutFreeRerun(failed *processor.Failure, lease *workpb.Lease, job *workp
 	return failed
 }
 
-// survivesRead reports whether an attempt still counts as a success after the read of an object has failed. There
+// toleratesReadFailure reports whether an attempt still counts as a success after the read of an object has failed. There
 // are two such cases. A batch of calls may have stopped before it needed that object. A stream keeps using the
 // previous version of its table.
-func survivesRead(outcome *workpb.Outcome, job *workpb.JobContext) bool {
+func toleratesReadFailure(outcome *workpb.Outcome, job *workpb.JobContext) bool {
 	stop := outcome.GetStop()
 	return stop != nil && stop.GetFailure() == nil || job.GetStage().GetCut().GetSerial()
 }

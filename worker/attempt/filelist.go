@@ -12,10 +12,10 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
-// storeFiles moves the fragments of a large plan into the store, if the coordinator allows it.
-func (r *Runner) storeFiles(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, plan *workpb.Plan) (err error) {
+// offloadFileList moves the fragments of a large plan into the store, if the coordinator allows it.
+func (r *Runner) offloadFileList(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, plan *workpb.Plan) (err error) {
 	if job.GetFileList() != nil {
-		plan.Fragments, err = r.onlyListed(ctx, job.GetFileList(), plan.GetFragments())
+		plan.Fragments, err = r.filterListedFiles(ctx, job.GetFileList(), plan.GetFragments())
 		if err != nil {
 			return err
 		}
@@ -30,11 +30,11 @@ func (r *Runner) storeFiles(ctx context.Context, lease *workpb.Lease, job *workp
 	return err
 }
 
-// onlyListed removes from found the files that are not in the job's file list, because they were added later. If
+// filterListedFiles removes from found the files that are not in the job's file list, because they were added later. If
 // no listed file has changed, the remaining files have the same hash as the list. The coordinator compares the
 // hashes.
-func (r *Runner) onlyListed(ctx context.Context, list *workpb.FileList, found []*workpb.Fragment) (kept []*workpb.Fragment, _ error) {
-	for listed, err := range r.lists.From(ctx, list, 0) {
+func (r *Runner) filterListedFiles(ctx context.Context, list *workpb.FileList, found []*workpb.Fragment) (kept []*workpb.Fragment, _ error) {
+	for listed, err := range r.fileListReader.From(ctx, list, 0) {
 		if err != nil {
 			return nil, err
 		}
@@ -50,30 +50,30 @@ func (r *Runner) onlyListed(ctx context.Context, list *workpb.FileList, found []
 	return kept, nil
 }
 
-// complete returns a lease and its context with all their fields. Fields that were too large to send are loaded
+// loadOffloadedFields returns a lease and its context with all their fields. Fields that were too large to send are loaded
 // from the store.
-func (r *Runner) complete(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) (*workpb.Lease, *workpb.JobContext, error) {
-	job, err := r.stored.Context(ctx, job)
+func (r *Runner) loadOffloadedFields(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) (*workpb.Lease, *workpb.JobContext, error) {
+	job, err := r.overflowReader.Context(ctx, job)
 	if err == nil {
-		lease, err = r.withFiles(ctx, lease, job)
+		lease, err = r.loadSplitsFromFileList(ctx, lease, job)
 	}
 	if err == nil {
-		lease, err = r.stored.Lease(ctx, lease)
+		lease, err = r.overflowReader.Lease(ctx, lease)
 	}
 	return lease, job, err
 }
 
-// withFiles returns a lease with all its splits and their fragments. If the coordinator has sent only the first
-// and the last split, withFiles reads the rest from the job's file list.
-func (r *Runner) withFiles(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) (*workpb.Lease, error) {
-	ends := lease.GetSplits()
-	if job.GetFileList() == nil || len(ends) == 0 || ends[0].GetSource() != nil {
+// loadSplitsFromFileList returns a lease with all its splits and their fragments. If the coordinator has sent only the first
+// and the last split, loadSplitsFromFileList reads the rest from the job's file list.
+func (r *Runner) loadSplitsFromFileList(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) (*workpb.Lease, error) {
+	firstAndLast := lease.GetSplits()
+	if job.GetFileList() == nil || len(firstAndLast) == 0 || firstAndLast[0].GetSource() != nil {
 		return lease, nil
 	}
 	full := proto.CloneOf(lease)
 	full.Splits = nil
 	var splits []*workpb.Split
-	for split, err := range r.lists.Splits(ctx, job.GetFileList(), ends) {
+	for split, err := range r.fileListReader.Splits(ctx, job.GetFileList(), firstAndLast) {
 		if err != nil {
 			return full, err
 		}

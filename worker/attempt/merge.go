@@ -12,21 +12,21 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-// merge combines a lease's inputs into one output. If the inputs are sorted by key, it merges them in key order.
+// runMergeLease combines a lease's inputs into one output. If the inputs are sorted by key, it merges them in key order.
 // Otherwise it runs the stage's combine step on them.
-func (r *Runner) merge(
+func (r *Runner) runMergeLease(
 	ctx context.Context,
 	lease *workpb.Lease,
 	job *workpb.JobContext,
 	files *uploads.Files,
-	live *Live,
+	progress *ProgressTracker,
 	outcome *workpb.Outcome,
 ) (err error) {
 	if job.GetStage().GetOutput() != workpb.OutputKind_OUTPUT_KIND_KEYED {
-		return r.process(ctx, lease, job, files, live, outcome)
+		return r.runProcessLease(ctx, lease, job, files, progress, outcome)
 	}
 	name := output.Name(lease.GetRange(), lease.GetFence())
-	outcome.Output, err = exchange.Merge(ctx, r.outputs(ctx), name, lease.GetInputs(), protocol.AllowsBitPacking(job.GetStage()), live.read)
+	outcome.Output, err = exchange.Merge(ctx, r.outputStore(ctx), name, lease.GetInputs(), protocol.AllowsBitPacking(job.GetStage()), progress.addInputRead)
 	outcome.Counters = &pb.Counters{RecordsOut: outcome.GetOutput().GetRecords(), BytesOut: outcome.GetOutput().GetBytes()}
 	return cmp.Or(err, ctx.Err())
 }

@@ -13,49 +13,49 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func (r *Runner) plan(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files) (*workpb.Plan, error) {
-	plan, err := r.Plan(ctx, job, files, int(lease.GetFleetSlots()))
+func (r *Runner) runPlanLease(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files) (*workpb.Plan, error) {
+	plan, err := r.PlanJob(ctx, job, files, int(lease.GetFleetSlots()))
 	if err == nil {
-		err = r.storeFiles(ctx, lease, job, plan)
+		err = r.offloadFileList(ctx, lease, job, plan)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return plan, finishPlan(plan)
+	return plan, versionAndCheckPlan(plan)
 }
 
-// finishPlan adds the plan's version to the requirements of its stages, and checks the plan.
-func finishPlan(plan *workpb.Plan) error {
+// versionAndCheckPlan adds the plan's version to the requirements of its stages, and checks the plan.
+func versionAndCheckPlan(plan *workpb.Plan) error {
 	for _, stage := range plan.GetStages() {
 		if !slices.Contains(stage.GetRequires(), protocol.PlanRequirement()) {
 			stage.Requires = append(stage.Requires, protocol.PlanRequirement())
 		}
 	}
-	return checkPlan(plan)
+	return checkPlanIsSendable(plan)
 }
 
-// maxPlan limits a plan, in bytes, so that it fits into a message of 64 MiB.
-const maxPlan = 60 << 20
+// maxPlanBytes limits a plan, in bytes, so that it fits into a message of 64 MiB.
+const maxPlanBytes = 60 << 20
 
-// checkPlan refuses a plan that can't be sent in a gRPC message. Such a plan would break every session that tried
+// checkPlanIsSendable refuses a plan that can't be sent in a gRPC message. Such a plan would break every session that tried
 // to send it.
-func checkPlan(plan *workpb.Plan) error {
+func checkPlanIsSendable(plan *workpb.Plan) error {
 	encoded, err := proto.Marshal(plan)
 	if err != nil {
 		return processor.Fatal("the plan contains a name that is not UTF-8, such as a column name: %v", err)
 	}
-	if len(encoded) > maxPlan {
+	if len(encoded) > maxPlanBytes {
 		return processor.Fatal("the plan is too large, with %d bytes for %d files (at most %d bytes): "+
-			"give the files in several jobs, or join small ones", len(encoded), max(len(plan.GetFragments()), int(plan.GetFileList().GetFiles())), maxPlan)
+			"give the files in several jobs, or join small ones", len(encoded), max(len(plan.GetFragments()), int(plan.GetFileList().GetFiles())), maxPlanBytes)
 	}
 	return nil
 }
 
-// Trial returns a single-slot attempt with which the planner can try out a step. The first bad record fails the
+// NewTrialAttempt returns a single-slot attempt with which the planner can try out a step. The first bad record fails the
 // attempt.
-func (r *Runner) Trial(job *workpb.JobContext) *processor.Attempt {
+func (r *Runner) NewTrialAttempt(job *workpb.JobContext) *processor.Attempt {
 	return &processor.Attempt{
-		JobID: job.GetJobId(), TimeZone: job.GetSpec().GetTimeZone(), Threads: 1, MemoryBytes: r.memory(job) / int64(r.Slots),
+		JobID: job.GetJobId(), TimeZone: job.GetSpec().GetTimeZone(), Threads: 1, MemoryBytes: r.usableMemoryBytes(job) / int64(r.Slots),
 		Read: func(int64, int64) {}, Skip: func(bad *processor.BadRecord) error { return errors.New(bad.Reason) },
 	}
 }

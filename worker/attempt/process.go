@@ -21,32 +21,32 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-// process runs the steps of a stage over the lease's input.
-func (r *Runner) process(
+// runProcessLease runs the steps of a stage over the lease's input.
+func (r *Runner) runProcessLease(
 	ctx context.Context,
 	lease *workpb.Lease,
 	job *workpb.JobContext,
 	files *uploads.Files,
-	live *Live,
+	progress *ProgressTracker,
 	outcome *workpb.Outcome,
 ) error {
-	outcome.Input = protocol.Clip(inputOf(lease.GetSplits(), givenName), protocol.MaxProgressBytes)
-	live.setInput(outcome.Input)
-	stage, err := r.stage(lease, job)
+	outcome.Input = protocol.Clip(formatInputName(lease.GetSplits(), redactedFileName), protocol.MaxProgressBytes)
+	progress.setInputName(outcome.Input)
+	stage, err := r.acquireStage(lease, job)
 	if err != nil {
 		return err
 	}
-	defer r.stages.release(stage)
-	reads, err := r.reads(ctx, lease, job, &stage.outputs)
+	defer r.stageCache.release(stage)
+	reads, err := r.openUpstreamReads(ctx, lease, job, &stage.upstreamReader)
 	if err != nil {
 		return err
 	}
-	values, err := r.valuesOf(ctx, lease, job)
+	values, err := r.loadIncrementalValues(ctx, lease, job)
 	if err != nil {
 		return err
 	}
 	name := output.Name(lease.GetRange(), lease.GetFence())
-	out, err := r.output(ctx, name, lease, job)
+	out, err := r.createOutputWriter(ctx, name, lease, job)
 	if errors.Is(err, processor.ErrNothingToDo) {
 		out.Abandon()
 		return nil
@@ -54,91 +54,91 @@ func (r *Runner) process(
 		return err
 	}
 	if noter, is := out.(sink.Noter); is {
-		noter.OnNote(live.note)
+		noter.OnNote(progress.addNote)
 	}
 	if job.GetStage().GetPieces() {
-		out = inPieces(out, lease, job)
+		out = newRowGroupWriter(out, lease, job)
 	}
-	b := &batch{
-		runner: r, lease: lease, job: job, live: live, outcome: outcome,
-		tap: tap{Output: out}, letters: letters{ctx: ctx, store: r.Store, lease: lease}, wider: newRestart(lease, job),
+	b := &batchRun{
+		runner: r, lease: lease, job: job, progress: progress, outcome: outcome,
+		outputCounter: recordCounter{Output: out}, deadLetters: deadLetterWriter{ctx: ctx, store: r.Store, lease: lease}, widenings: newWideningCollector(lease, job),
 	}
 	defer b.removeTempDir()
 	if job.GetStage().GetExports() {
-		b.tap.Output = format.Export(out)
+		b.outputCounter.Output = format.Export(out)
 	}
-	from := stage.source
+	sourceReader := stage.sourceReader
 	if files != nil {
-		from = r.reader(job, files)
+		sourceReader = r.newSourceReader(job, files)
 	}
-	from = from.WithNotes(b.noteOfSource)
-	links, last := b.tap.insert(stage.links)
-	b.describe(files, reads)
+	sourceReader = sourceReader.WithNotes(b.handleSourceNote)
+	links, lastOutput := b.outputCounter.insertIntoChain(stage.stepChain)
+	b.initStepAttempt(files, reads)
 	if w, ok := out.(*exchange.Writer); ok && job.GetStage().GetOutput() == workpb.OutputKind_OUTPUT_KIND_KEYED {
-		b.configureShuffle(w)
+		b.configureShuffleWriter(w)
 	}
-	b.attempt.Output, _ = out.(processor.NamedOutput)
-	if b.attempt.Output == nil {
-		b.attempt.Output = sink.Preview(ctx, r.Roots, job, lease.GetSplits(), out)
+	b.stepAttempt.Output, _ = out.(processor.NamedOutput)
+	if b.stepAttempt.Output == nil {
+		b.stepAttempt.Output = sink.Preview(ctx, r.DataRoots, job, lease.GetSplits(), out)
 	}
 	if job.GetStage().GetCut().GetSerial() {
-		early := &earlyWriter{writer: out, drop: func(o *workpb.Output) { exchange.Drop(ctx, r.Store, o) }}
+		early := &earlyFinishWriter{outputWriter: out, deleteOutput: func(o *workpb.Output) { exchange.Drop(ctx, r.Store, o) }}
 		out = early
-		b.attempt.FinishOutput = early.finish
+		b.stepAttempt.FinishOutput = early.finishEarly
 	}
-	in := input(from, lease, job, reads)
+	in := firstStepInput(sourceReader, lease, job, reads)
 	in.Values = values
 	if job.GetStage().GetCalls() != nil && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS {
-		err = (&calling{batch: b, source: from}).run(ctx, &stage.futile, links, in, last)
+		err = (&callBatchRun{batchRun: b, sourceReader: sourceReader}).runCallSteps(ctx, &stage.instantFailureStreak, links, in, lastOutput)
 	} else {
-		err = b.runSteps(ctx, links, in, last)
+		err = b.runSteps(ctx, links, in, lastOutput)
 	}
-	return b.finish(ctx, cmp.Or(b.wider.failure(), err), out, name, links[len(links)-1].Headed)
+	return b.finish(ctx, cmp.Or(b.widenings.restartError(), err), out, name, links[len(links)-1].Headed)
 }
 
-// An attempt sorts its output in 1/sortMemoryShare of its memory.
-const sortMemoryShare = 8
+// An attempt sorts its output in 1/sortMemoryDivisor of its memory.
+const sortMemoryDivisor = 8
 
-// configureShuffle chooses the codec of a keyed output, and sets memory aside for sorting its rows by partition.
-func (b *batch) configureShuffle(w *exchange.Writer) {
+// configureShuffleWriter chooses the codec of a keyed output, and sets memory aside for sorting its rows by partition.
+func (b *batchRun) configureShuffleWriter(w *exchange.Writer) {
 	if protocol.AllowsBitPacking(b.job.GetStage()) {
 		w.PackIntegers()
 	}
-	b.attempt.OutputMemoryBytes = min(b.attempt.MemoryBytes/sortMemoryShare, exchange.MaxSortBytes)
+	b.stepAttempt.OutputMemoryBytes = min(b.stepAttempt.MemoryBytes/sortMemoryDivisor, exchange.MaxSortBytes)
 	w.SortPartitions(exchange.SortLimits{
-		MemoryBytes: b.attempt.OutputMemoryBytes, TempDir: b.runner.Temp.Path(), MaxTempBytes: b.runner.MaxSpillBytes,
+		MemoryBytes: b.stepAttempt.OutputMemoryBytes, TempDir: b.runner.TempFolder.Path(), MaxTempBytes: b.runner.MaxSpillBytes,
 	})
 }
 
 // finish ends a batch whose steps have returned. It runs all checks before it finishes the output, because a
 // finished output may be visible at once.
-func (b *batch) finish(ctx context.Context, err error, out writer, name string, headed bool) error {
+func (b *batchRun) finish(ctx context.Context, err error, out outputWriter, name string, hasHeader bool) error {
 	if err == nil {
-		planner.CheckLaterTables(ctx, b.job.GetStage(), b.attempt.Position == 0, b.runner.Roots, b.live.note)
-		err = b.live.tooManySkipped(b.lease.GetMaySkip())
+		planner.CheckLaterTables(ctx, b.job.GetStage(), b.stepAttempt.Position == 0, b.runner.DataRoots, b.progress.addNote)
+		err = b.progress.checkBadRecordLimit(b.lease.GetMaySkip())
 	}
-	if err != nil || b.stoppedAtStart() {
+	if err != nil || b.hasStoppedAtFirstRecord() {
 		out.Abandon()
-		b.letters.abandon()
+		b.deadLetters.abandon()
 		return err
 	}
 	if err := b.finishOutput(ctx, out, name); err != nil {
 		return err
 	}
-	b.countOutput(out, headed)
+	b.setOutputCounters(out, hasHeader)
 	return ctx.Err()
 }
 
 // finishOutput stores the batch's dead letters and its output, and adds both to the outcome.
-func (b *batch) finishOutput(ctx context.Context, out writer, name string) (err error) {
-	_, writing := telemetry.StartChildSpan(ctx, "write")
-	defer writing.End()
-	b.outcome.Letters, err = b.letters.finish()
+func (b *batchRun) finishOutput(ctx context.Context, out outputWriter, name string) (err error) {
+	_, writeSpan := telemetry.StartChildSpan(ctx, "write")
+	defer writeSpan.End()
+	b.outcome.Letters, err = b.deadLetters.finish()
 	if err != nil {
 		out.Abandon()
 		return err
 	}
-	if b.job.GetStage().GetReplans() || b.idle {
+	if b.job.GetStage().GetReplans() || b.hadNothingToDo {
 		out.Abandon()
 	} else {
 		b.outcome.Output, err = out.Finish()
@@ -149,60 +149,60 @@ func (b *batch) finishOutput(ctx context.Context, out writer, name string) (err 
 	return exchange.Spill(ctx, b.runner.Store, name, b.outcome.GetOutput())
 }
 
-// countOutput sets the outcome's counters. If headed is true, the output's first line is a header.
-func (b *batch) countOutput(out writer, headed bool) {
+// setOutputCounters sets the outcome's counters. If headed is true, the output's first line is a header.
+func (b *batchRun) setOutputCounters(out outputWriter, hasHeader bool) {
 	outcome := b.outcome
-	live := b.live
-	records := b.tap.total()
-	if records > 0 && headed {
+	progress := b.progress
+	records := b.outputCounter.totalRecords()
+	if records > 0 && hasHeader {
 		records--
 	}
 	if outcome.Output != nil {
 		outcome.Output.Records = records
 	}
-	outcome.Counters = &pb.Counters{RecordsOut: records, BytesOut: outcome.GetOutput().GetBytes(), RecordsRepeated: b.repeated}
-	if staged, ok := out.(stagedFiles); ok {
+	outcome.Counters = &pb.Counters{RecordsOut: records, BytesOut: outcome.GetOutput().GetBytes(), RecordsRepeated: b.repeatedRecordCount}
+	if staged, ok := out.(folderOutput); ok {
 		outcome.Counters.FilesOut = int64(staged.Files())
 		if n := staged.Misnamed(); n != nil {
-			live.note(n)
+			progress.addNote(n)
 		}
 	}
 	if b.job.GetStage().GetCut().GetSerial() {
 		outcome.Counters = &pb.Counters{
-			RecordsOut: live.sinkRecords.Load(),
-			BytesOut:   live.sinkBytes.Load(),
-			FilesOut:   live.sinkFiles.Load(),
+			RecordsOut: progress.sinkRecords.Load(),
+			BytesOut:   progress.sinkBytes.Load(),
+			FilesOut:   progress.sinkFiles.Load(),
 		}
 	}
 }
 
-// stagedFiles is an output that goes to a folder.
-type stagedFiles interface {
+// folderOutput is an output that goes to a folder.
+type folderOutput interface {
 	Files() int
 	Misnamed() *pb.Note
 }
 
-func (r *Runner) output(ctx context.Context, name string, lease *workpb.Lease, job *workpb.JobContext) (writer, error) {
+func (r *Runner) createOutputWriter(ctx context.Context, name string, lease *workpb.Lease, job *workpb.JobContext) (outputWriter, error) {
 	if kind := job.GetStage().GetOutput(); kind != workpb.OutputKind_OUTPUT_KIND_FILES {
-		w := exchange.Create(ctx, r.outputs(ctx), name, kind)
+		w := exchange.Create(ctx, r.outputStore(ctx), name, kind)
 		w.IsResult = job.GetStage().GetExports()
 		w.IsQueued = job.GetStage().GetFeeds()
 		return w, nil
 	}
-	to := r.env().Staging(job)
-	if to == nil {
+	staging := r.connectorEnv().Staging(job)
+	if staging == nil {
 		return nil, processor.Fatal("the plan writes to a folder or a table, and the job has none")
 	}
-	return to.Begin(ctx, r.Worker, path.Base(name), lease.GetSplits())
+	return staging.Begin(ctx, r.WorkerName, path.Base(name), lease.GetSplits())
 }
 
-// input returns the input of a lease's first step.
-func input(from *source.Reader, lease *workpb.Lease, job *workpb.JobContext, reads []processor.Read) processor.Input {
-	in := from.Input(lease.GetSplits())
+// firstStepInput returns the input of a lease's first step.
+func firstStepInput(sourceReader *source.Reader, lease *workpb.Lease, job *workpb.JobContext, reads []processor.Read) processor.Input {
+	in := sourceReader.Input(lease.GetSplits())
 	if len(lease.GetSplits()) > 0 {
 		return in
 	}
-	in.Format = collectedFormat(lease, job)
+	in.Format = upstreamOutputFormat(lease, job)
 	in.Csv = nil
 	in.Columns = nil
 	in.Documents = false
@@ -215,8 +215,8 @@ func input(from *source.Reader, lease *workpb.Lease, job *workpb.JobContext, rea
 	return in
 }
 
-// collectedFormat returns the format of the outputs that a stage reads.
-func collectedFormat(lease *workpb.Lease, job *workpb.JobContext) pb.Format {
+// upstreamOutputFormat returns the format of the outputs that a stage reads.
+func upstreamOutputFormat(lease *workpb.Lease, job *workpb.JobContext) pb.Format {
 	for _, ref := range lease.GetInputs() {
 		if ref.GetKind() != workpb.OutputKind_OUTPUT_KIND_BYTES {
 			return pb.Format_FORMAT_ARROW

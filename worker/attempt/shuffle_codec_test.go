@@ -27,15 +27,15 @@ func newestCodec(o *workpb.Output) (codec byte) {
 func TestKeyedOutput_IsBitPackedOnlyForNewPlans(t *testing.T) {
 	const zstd, packed = 1, 2
 	for version, want := range map[string]byte{"plan:6": zstd, "plan:7": zstd, protocol.PlanRequirement(): packed} {
-		b := newBench(t)
+		b := newRunnerFixture(t)
 		b.Store = compressingStore{b.Store}
-		b.keyedOutput("x", make([]uint32, 2000)...) // defines the step
-		c := job(function("x"))
+		b.produceKeyedOutput("x", make([]uint32, 2000)...) // defines the step
+		c := newJobContext(functionStep("x"))
 		c.Stage.Output = workpb.OutputKind_OUTPUT_KIND_KEYED
 		c.Stage.Requires = []string{"sql", version}
 
-		produced := b.done(b.run(c))
-		merged := b.done(b.run(c, reads(pb.LeaseKind_LEASE_KIND_MERGE, produced, produced)))
+		produced := b.requireDone(b.runLease(c))
+		merged := b.requireDone(b.runLease(c, withUpstreamInputs(pb.LeaseKind_LEASE_KIND_MERGE, produced, produced)))
 		if newestCodec(produced) != want || newestCodec(merged) != want {
 			t.Errorf("%s: a batch wrote the codec %d and a merge %d, want %d", version, newestCodec(produced), newestCodec(merged), want)
 		}

@@ -59,16 +59,16 @@ type Config struct {
 	// Keys holds the certificate and keys in memory. A pool's worker uses it instead of CertFolder. Reserve sets
 	// it.
 	Keys identity.Content
-	// KeysRenewed is called with the new Keys after a renewal, so that the worker's next process can use them. It
+	// OnKeysRenewed is called with the new Keys after a renewal, so that the worker's next process can use them. It
 	// may be nil.
-	KeysRenewed func(identity.Content) `json:"-"`
+	OnKeysRenewed func(identity.Content) `json:"-"`
 	// TokenAddresses are the coordinators' addresses that Token contains. The worker dials them even without
 	// gossip. Reserve sets them.
 	TokenAddresses identity.Addresses
 	// Home is the cluster of the worker's previous process, if a supervisor has restarted the worker.
-	Home Home
-	// HomeChanged is called with the Home for the worker's next process. It must not block, and may be nil.
-	HomeChanged func(Home) `json:"-"`
+	Home HomeCluster
+	// OnHomeChanged is called with the Home for the worker's next process. It must not block, and may be nil.
+	OnHomeChanged func(HomeCluster) `json:"-"`
 	// Insecure allows access from other users and machines without TLS or a gossip key.
 	Insecure bool
 	// Watch has the telemetry addresses. Reserve checks them, and the caller serves them.
@@ -112,7 +112,7 @@ type Config struct {
 	Zone string
 	// Version is the version of the binary.
 	Version string
-	// DrainWithin is the default grace period of a drain; 0 means session.DefaultDrain.
+	// DrainWithin is the default grace period of a drain; 0 means session.DefaultDrainGracePeriod.
 	DrainWithin time.Duration
 	// IdleExit is how long the worker may be without a batch before it exits; 0 means forever.
 	IdleExit time.Duration
@@ -125,37 +125,37 @@ type Config struct {
 	// OpenStore opens a store by its address. If it is nil, all store access goes through the
 	// coordinator.
 	OpenStore func(ctx context.Context, address string) (store.Store, error) `json:"-"`
-	// Resolve resolves the hosts in Join. Default: the system's resolver.
-	Resolve gossip.Resolver `json:"-"`
+	// Resolver resolves the hosts in Join. Default: the system's resolver.
+	Resolver gossip.Resolver `json:"-"`
 	// AfterAttempt is called with the outcome of each attempt; may be nil.
 	AfterAttempt func(*workpb.Outcome) `json:"-"`
 	// Logger gets a line for each state change. Default: slog.Default.
 	Logger *slog.Logger `json:"-"`
 	// Tunneled means that all connections to coordinators go through Tunnel. The worker then uses no gossip, and
 	// Ports is nil.
-	Tunneled bool
-	Tunnel   func(ctx context.Context, address string) (net.Conn, error) `json:"-"`
+	Tunneled   bool
+	DialTunnel func(ctx context.Context, address string) (net.Conn, error) `json:"-"`
 	// TunnelHost is the IP address of this machine that the tunnel is connected to. It is empty if unknown.
 	TunnelHost string
-	// Ports are the open gossip ports. Reserve sets them.
-	Ports *gossip.Ports `json:"-"`
+	// GossipPorts are the open gossip ports. Reserve sets them.
+	GossipPorts *gossip.Ports `json:"-"`
 	// Supervisor restarts this process after a crash; nil if there is none.
 	Supervisor *supervisor.Child `json:"-"`
 
-	// spareGossip is the address to bind if another worker already has the default gossip port.
-	spareGossip string
+	// fallbackGossipAddress is the address to bind if another worker already has the default gossip port.
+	fallbackGossipAddress string
 }
 
-// withHost fills in the default for Host, and substitutes it into Name.
-func (c Config) withHost() Config {
-	c.Host = cmp.Or(c.Host, hostName())
+// withHostName fills in the default for Host, and substitutes it into Name.
+func (c Config) withHostName() Config {
+	c.Host = cmp.Or(c.Host, shortHostName())
 	c.Name = protocol.WorkerName(c.Name, c.Host)
 	return c
 }
 
 // withDefaults fills in all defaults except addresses.
 func (c Config) withDefaults() Config {
-	c.Name = cmp.Or(c.Name, randomName())
+	c.Name = cmp.Or(c.Name, randomWorkerName())
 	c.Slots = cmp.Or(c.Slots, min(runtime.GOMAXPROCS(0), session.MaxSlots))
 	// Only the owner may run programs, so the sandbox is optional.
 	if c.Owner != "" && len(c.AllowCommands) == 0 {
@@ -180,12 +180,12 @@ func (c Config) hasTLS() bool { return c.TLS.Set() || c.Keys != nil }
 
 func (c Config) hasGossipKey() bool { return c.GossipKeyFile != "" || c.Keys.HasGossipKeys() }
 
-// randomName returns the host name with a random suffix, so that several workers on one machine
+// randomWorkerName returns the host name with a random suffix, so that several workers on one machine
 // get distinct names.
-func randomName() string { return hostName() + "-" + strings.ToLower(rand.Text()[:5]) }
+func randomWorkerName() string { return shortHostName() + "-" + strings.ToLower(rand.Text()[:5]) }
 
-// hostName returns the first label of the host name, truncated to 40 bytes.
-func hostName() string {
+// shortHostName returns the first label of the host name, truncated to 40 bytes.
+func shortHostName() string {
 	host, err := os.Hostname()
 	if err != nil {
 		host = "worker"

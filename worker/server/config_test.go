@@ -7,7 +7,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 )
 
-func TestAWorkerWithAKeyRequiresTheSandbox(t *testing.T) {
+func TestSandbox_DefaultsToOnWithTLS(t *testing.T) {
 	tls := identity.Files{Key: "worker.key"}
 	for want, c := range map[string]Config{"": {}, box.On: {TLS: tls}, box.Off: {TLS: tls, Programs: box.Config{Sandbox: box.Off}}} {
 		if got := c.withDefaults().Programs.Sandbox; got != want {

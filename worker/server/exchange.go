@@ -22,13 +22,13 @@ func (c Config) ExchangeAddress() string {
 	return shuffle.Address(c.TunnelHost, c.ExchangePort)
 }
 
-// exchange returns the settings for exchanging outputs with other workers. Without TLS or Insecure, the worker
+// shuffleNetwork returns the settings for exchanging outputs with other workers. Without TLS or Insecure, the worker
 // exchanges outputs only over loopback, and only with processes of its own user.
-func (s *Server) exchange() shuffle.Network {
+func (s *Server) shuffleNetwork() shuffle.Network {
 	n := shuffle.Network{Listen: s.config.ExchangeAddress()}
 	switch {
-	case s.reloader != nil:
-		n = shuffle.Secured(n.Listen, s.reloader)
+	case s.certReloader != nil:
+		n = shuffle.Secured(n.Listen, s.certReloader)
 	case s.config.Insecure:
 		n.Server = insecure.NewCredentials()
 		n.Client = insecure.NewCredentials()

@@ -15,26 +15,26 @@ import (
 type Reservation struct {
 	// Config is the configuration with its defaults and its open ports filled in. If it had a token, it now has
 	// CertFolder or Keys instead.
-	Config Config
-	lock   *os.File // keeps other workers out of the certificate folder; nil if there is none
+	Config         Config
+	certFolderLock *os.File // keeps other workers out of the certificate folder; nil if there is none
 }
 
 // Reserve completes a configuration, and acquires the certificate folder and the gossip ports that it names. An
 // error with the code api.Invalid lists all errors in the configuration.
 func Reserve(ctx context.Context, config Config) (*Reservation, error) {
-	config, lock, err := config.withHost().enrol()
+	config, lock, err := config.withHostName().enrollWithToken()
 	config = config.withDefaults()
 	if err == nil {
-		err = config.check()
+		err = config.validate()
 	}
 	if err == nil && !config.Tunneled {
-		config, err = config.place(ctx)
+		config, err = config.withGossipAddress(ctx)
 	}
 	if err != nil {
 		s := &Server{config: config}
-		err = errors.Join(rpc.Errorf(api.Invalid, "%v", errors.Join(err, s.open())), s.roots.Close())
+		err = errors.Join(rpc.Errorf(api.Invalid, "%v", errors.Join(err, s.openRootsAndCredentials())), s.dataRoots.Close())
 	} else if !config.Tunneled {
-		err = config.bind(ctx)
+		err = config.bindGossipPorts(ctx)
 	}
 	r := &Reservation{config, lock}
 	if err != nil {
@@ -44,23 +44,23 @@ func Reserve(ctx context.Context, config Config) (*Reservation, error) {
 	return r, nil
 }
 
-// bind opens the gossip ports. If that fails on the default port, it tries a free one.
-func (c *Config) bind(ctx context.Context) (err error) {
-	c.Ports, err = gossip.Bind(ctx, gossip.Config{Bind: c.Gossip, Advertise: c.Advertise, Join: c.Join, Resolve: c.Resolve})
-	if err != nil && c.spareGossip != "" {
-		c.Gossip = c.spareGossip
-		c.spareGossip = ""
-		return c.bind(ctx)
+// bindGossipPorts opens the gossip ports. If that fails on the default port, it tries a free one.
+func (c *Config) bindGossipPorts(ctx context.Context) (err error) {
+	c.GossipPorts, err = gossip.Bind(ctx, gossip.Config{Bind: c.Gossip, Advertise: c.Advertise, Join: c.Join, Resolve: c.Resolver})
+	if err != nil && c.fallbackGossipAddress != "" {
+		c.Gossip = c.fallbackGossipAddress
+		c.fallbackGossipAddress = ""
+		return c.bindGossipPorts(ctx)
 	}
 	return err
 }
 
 // Release lets another worker have the ports and the certificate folder.
 func (r *Reservation) Release() {
-	if r.Config.Ports != nil {
-		r.Config.Ports.Close()
+	if r.Config.GossipPorts != nil {
+		r.Config.GossipPorts.Close()
 	}
-	if r.lock != nil {
-		r.lock.Close()
+	if r.certFolderLock != nil {
+		r.certFolderLock.Close()
 	}
 }

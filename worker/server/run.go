@@ -15,45 +15,45 @@ import (
 )
 
 const (
-	// leaveWithin is the timeout for announcing through gossip that the worker leaves.
-	leaveWithin = time.Second
-	// maintainEvery is the time between two rounds of the method maintain.
-	maintainEvery = 10 * time.Second
+	// gossipLeaveTimeout is the timeout for announcing through gossip that the worker leaves.
+	gossipLeaveTimeout = time.Second
+	// maintenanceInterval is the time between two rounds of the method maintain.
+	maintenanceInterval = 10 * time.Second
 )
 
-// errLeft is logged as the cause when the worker stops without an error.
-var errLeft = errors.New("the worker has left")
+// errWorkerLeft is logged as the cause when the worker stops without an error.
+var errWorkerLeft = errors.New("the worker has left")
 
 // Run runs the worker, and may be called once. It returns nil after a drain, and an error if a
 // coordinator refuses the worker permanently. If ctx ends, Run stops everything at once and returns
 // the context's cause.
 func (s *Server) Run(parent context.Context) error {
-	defer runtime.KeepAlive(s.config.ballast())
+	defer runtime.KeepAlive(s.config.allocateBallast())
 	ctx, stop := context.WithCancelCause(parent)
 	defer stop(nil)
 	background, stopBackground := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopBackground()
 	leave := s.runGossip(background, stop)
 	var tasks sync.WaitGroup
-	tasks.Go(func() { s.maintain(background) })
+	tasks.Go(func() { s.runMaintenanceLoop(background) })
 	s.config.Logger.Info("worker starts", "worker", s.config.Name, "incarnation", s.incarnation, "gossip", s.GossipAddr(),
-		"slots", s.config.Slots, "tls", s.reloader != nil, "version", s.config.versionAndBuild())
-	tasks.Go(func() { s.roots.Probe(background, s.warnAboutRoot) })
+		"slots", s.config.Slots, "tls", s.certReloader != nil, "version", s.config.versionAndBuild())
+	tasks.Go(func() { s.dataRoots.Probe(background, s.warnUnlistableRoot) })
 	err := s.agent.Run(ctx)
 	if errors.Is(err, agent.ErrNoCoordinator) && !s.config.Tunneled {
-		tried := append(s.coordinators.known(), "gossip at "+strings.Join(s.config.Join, ", "))
+		tried := append(s.coordinatorFinder.candidateAddresses(), "gossip at "+strings.Join(s.config.Join, ", "))
 		err = fmt.Errorf("%w; it tried %s: check that the coordinator runs, its --advertise, and firewalls", err, strings.Join(tried, ", "))
 	}
-	faults := []error{withoutCanceled(err)}
+	errs := []error{withoutCanceled(err)}
 	if errors.Is(err, context.Canceled) {
 		// The cause is nil if the worker stopped because gossip ended. Gossip's error is added below.
-		faults = append(faults, context.Cause(parent))
+		errs = append(errs, context.Cause(parent))
 	}
-	s.config.Logger.Info("worker stops", "worker", s.config.Name, "cause", cmp.Or(errors.Join(faults...), errLeft))
-	faults = append(faults, leave())
+	s.config.Logger.Info("worker stops", "worker", s.config.Name, "cause", cmp.Or(errors.Join(errs...), errWorkerLeft))
+	errs = append(errs, leave())
 	stopBackground()
 	tasks.Wait()
-	return errors.Join(append(faults, s.roots.Close())...)
+	return errors.Join(append(errs, s.dataRoots.Close())...)
 }
 
 // runGossip starts the worker's gossip, unless the worker has none. Gossip runs until the returned function leave
@@ -63,40 +63,40 @@ func (s *Server) runGossip(ctx context.Context, stop context.CancelCauseFunc) (l
 		return func() error { return nil }
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	gossiped := make(chan error, 1)
+	gossipDone := make(chan error, 1)
 	go func() {
 		err := s.gossip.Run(ctx)
-		stop(fmt.Errorf("gossip has ended: %w", cmp.Or(err, errLeft)))
-		gossiped <- err
+		stop(fmt.Errorf("gossip has ended: %w", cmp.Or(err, errWorkerLeft)))
+		gossipDone <- err
 	}()
-	s.gossip.Watch(s.follow)
-	s.config.warnExposed()
+	s.gossip.Watch(s.handleGossipUpdate)
+	s.config.warnIfExposed()
 	return func() error {
 		// This error is harmless, because the other members' failure detectors will notice that the worker is
 		// gone.
-		if err := s.gossip.Leave(leaveWithin); err != nil {
+		if err := s.gossip.Leave(gossipLeaveTimeout); err != nil {
 			s.config.Logger.Info("the worker could not announce that it is leaving", "worker", s.config.Name, "error", err)
 		}
 		cancel()
-		return withoutCanceled(<-gossiped)
+		return withoutCanceled(<-gossipDone)
 	}
 }
 
-func (s *Server) warnAboutRoot(root string, err error) {
+func (s *Server) warnUnlistableRoot(root string, err error) {
 	s.config.Logger.Warn("a data root can't be listed, so jobs that use it may fail: check --data-root", "worker", s.config.Name, "root", root, "error", err)
 }
 
-// follow notifies the agent of a new leader. It uses a goroutine, because gossip must not block.
-func (s *Server) follow(m gossip.Member) {
-	if s.coordinators.observe(m) {
-		go s.agent.Follow(m.Log[:], m.Term)
+// handleGossipUpdate notifies the agent of a new leader. It uses a goroutine, because gossip must not block.
+func (s *Server) handleGossipUpdate(m gossip.Member) {
+	if s.coordinatorFinder.recordGossipMember(m) {
+		go s.agent.NotifyLeaderElected(m.Log[:], m.Term)
 	}
 }
 
-// maintain runs periodic tasks. If no coordinator is known, it logs a warning. Otherwise it renews the worker's
+// runMaintenanceLoop runs periodic tasks. If no coordinator is known, it logs a warning. Otherwise it renews the worker's
 // certificate when that is due.
-func (s *Server) maintain(ctx context.Context) {
-	ticker := time.NewTicker(maintainEvery)
+func (s *Server) runMaintenanceLoop(ctx context.Context) {
+	ticker := time.NewTicker(maintenanceInterval)
 	defer ticker.Stop()
 	for {
 		select {
@@ -104,10 +104,10 @@ func (s *Server) maintain(ctx context.Context) {
 			return
 		case <-ticker.C:
 		}
-		if len(s.coordinators.known()) == 0 {
+		if len(s.coordinatorFinder.candidateAddresses()) == 0 {
 			s.config.Logger.Warn("no coordinator found yet; the worker keeps looking", "worker", s.config.Name, "join", s.config.Join,
 				"members", len(s.gossip.Members()), "gossip", s.GossipAddr())
-		} else if err := s.refresh(ctx); err != nil {
+		} else if err := s.renewCertificateIfDue(ctx); err != nil {
 			s.config.Logger.Warn("no certificate", "worker", s.config.Name, "error", err)
 		}
 	}

@@ -12,20 +12,20 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestTheSandboxIsCheckedForEverySecret(t *testing.T) {
+func TestSandbox_ReceivesAllSecretFiles(t *testing.T) {
 	t.Setenv("XDG_STATE_HOME", t.TempDir())
-	pair := certificates(t)["worker"]
+	pair := issueCertificates(t)["worker"]
 	dir := filepath.Dir(pair.Key)
 	combined := dir + "/combined.pem"
 	must.OK(t, os.WriteFile(combined, append(must.Get(os.ReadFile(pair.Cert)), must.Get(os.ReadFile(pair.Key))...), 0o600))
 	spec := identity.TokenSpec{Name: "t", Roles: []identity.Role{identity.Worker}, GossipKeys: []byte("a key"), Valid: time.Hour}
-	config, lock, err := Config{Token: must.Get(identity.NewToken(identity.AuthorityIn(dir), spec))}.enrol()
+	config, lock, err := Config{Token: must.Get(identity.NewToken(identity.AuthorityIn(dir), spec))}.enrollWithToken()
 	must.OK(t, err)
 	defer lock.Close()
 	rules := must.Get(network.Parse([]string{"a:1?cert=" + pair.Cert + "&key=" + pair.Key, "b:1?cert=" + combined, "c:1"}))
 
 	var got []string
-	for _, secret := range (&Server{config: config, network: rules}).secrets() {
+	for _, secret := range (&Server{config: config, networkRules: rules}).secretFiles() {
 		got = append(got, secret.Path)
 	}
 	if want := []string{config.CertFolder, config.GossipKeyFile, combined, pair.Key}; !slices.Equal(got, want) {

@@ -30,112 +30,112 @@ import (
 
 // Server is a worker's process.
 type Server struct {
-	config       Config
-	incarnation  uint64
-	reloader     *identity.Reloader // nil without TLS
-	own          *identity.Own      // nil without a token
-	roots        *roots.Roots
-	network      *network.Rules
-	coordinators *coordinators
-	leader       atomic.Value // the coordinator's address that the agent has dialled last; may be empty
-	agent        *agent.Agent
-	gossip       *gossip.Gossip // nil with a tunnel
+	config            Config
+	incarnation       uint64
+	certReloader      *identity.Reloader // nil without TLS
+	ownCertificate    *identity.Own      // nil without a token
+	dataRoots         *roots.Roots
+	networkRules      *network.Rules
+	coordinatorFinder *coordinatorFinder
+	lastDialedLeader  atomic.Value // the coordinator's address that the agent has dialled last; may be empty
+	agent             *agent.Agent
+	gossip            *gossip.Gossip // nil with a tunnel
 }
 
 // New makes a worker from the configuration of a Reservation. An error with the code api.Invalid
 // lists the errors in the configuration.
 func New(ctx context.Context, config Config) (*Server, error) {
 	s := &Server{config: config, incarnation: uint64(time.Now().UnixNano())}
-	if err := s.open(); err != nil {
-		return nil, errors.Join(rpc.Errorf(api.Invalid, "%v", err), s.release())
+	if err := s.openRootsAndCredentials(); err != nil {
+		return nil, errors.Join(rpc.Errorf(api.Invalid, "%v", err), s.releaseResources())
 	}
-	err := s.join(ctx)
+	err := s.startGossip(ctx)
 	if err == nil {
-		err = s.makeAgent()
+		err = s.initAgent()
 	}
 	if err != nil {
-		return nil, errors.Join(err, s.release())
+		return nil, errors.Join(err, s.releaseResources())
 	}
 	return s, nil
 }
 
-// open opens the data roots and certificates, and parses the network rules.
-func (s *Server) open() error {
+// openRootsAndCredentials opens the data roots and certificates, and parses the network rules.
+func (s *Server) openRootsAndCredentials() error {
 	var rootsErr, networkErr, ownErr, tlsErr error
-	s.roots, rootsErr = roots.Open(s.config.DataRoots)
-	s.network, networkErr = network.Parse(s.config.AllowConnect)
+	s.dataRoots, rootsErr = roots.Open(s.config.DataRoots)
+	s.networkRules, networkErr = network.Parse(s.config.AllowConnect)
 	if s.config.CertFolder != "" {
-		s.own, ownErr = identity.OpenOwn(s.config.CertFolder, nil)
+		s.ownCertificate, ownErr = identity.OpenOwn(s.config.CertFolder, nil)
 	}
 	if s.config.Keys != nil {
-		s.own, s.reloader, ownErr = identity.OwnInMemory(s.config.Keys, s.config.KeysRenewed)
+		s.ownCertificate, s.certReloader, ownErr = identity.OwnInMemory(s.config.Keys, s.config.OnKeysRenewed)
 	} else if s.config.TLS.Set() {
-		s.reloader, tlsErr = identity.Open(s.config.TLS)
+		s.certReloader, tlsErr = identity.Open(s.config.TLS)
 	}
-	if s.reloader != nil {
-		s.reloader.LogTo(s.config.Logger)
+	if s.certReloader != nil {
+		s.certReloader.LogTo(s.config.Logger)
 	}
-	for _, secret := range s.secrets() {
+	for _, secret := range s.secretFiles() {
 		path, _ := filepath.Abs(secret.Path)
-		if _, err := s.roots.Real(path); err == nil && s.roots != nil {
+		if _, err := s.dataRoots.Real(path); err == nil && s.dataRoots != nil {
 			s.config.Logger.Warn("a private file of the worker is in a data folder, where every job can read it: move it", "file", path)
 		}
 	}
 	return errors.Join(rootsErr, networkErr, ownErr, tlsErr)
 }
 
-// secrets returns the worker's private files.
-func (s *Server) secrets() []box.Secret {
+// secretFiles returns the worker's private files.
+func (s *Server) secretFiles() []box.Secret {
 	c := &s.config
-	own := []box.Secret{{What: "private key (--tls-key)", Path: c.TLS.Key}, {What: "gossip key (--gossip-key-file)", Path: c.GossipKeyFile}}
+	secrets := []box.Secret{{What: "private key (--tls-key)", Path: c.TLS.Key}, {What: "gossip key (--gossip-key-file)", Path: c.GossipKeyFile}}
 	if c.CertFolder != "" {
 		// Check the folder, because the key in it may not exist yet.
-		own[0] = box.Secret{What: "state folder (XDG_STATE_HOME)", Path: c.CertFolder}
+		secrets[0] = box.Secret{What: "state folder (XDG_STATE_HOME)", Path: c.CertFolder}
 	}
-	for _, key := range s.network.KeyFiles() {
-		own = append(own, box.Secret{What: "client key (--allow-connect)", Path: key})
+	for _, key := range s.networkRules.KeyFiles() {
+		secrets = append(secrets, box.Secret{What: "client key (--allow-connect)", Path: key})
 	}
-	return slices.DeleteFunc(append(own, c.Programs.Secrets...), func(secret box.Secret) bool { return secret.Path == "" })
+	return slices.DeleteFunc(append(secrets, c.Programs.Secrets...), func(secret box.Secret) bool { return secret.Path == "" })
 }
 
-// join starts gossip.
-func (s *Server) join(ctx context.Context) (err error) {
+// startGossip starts gossip.
+func (s *Server) startGossip(ctx context.Context) (err error) {
 	c := &s.config
 	if c.Tunneled {
 		return nil
 	}
 	var readKeys func() ([]byte, error)
 	if c.Keys.HasGossipKeys() {
-		readKeys = s.own.GossipKeys
+		readKeys = s.ownCertificate.GossipKeys
 	}
 	s.gossip, err = gossip.Start(ctx, gossip.Config{
 		Name: c.Name, Incarnation: s.incarnation, Role: gossip.Worker,
-		Bind: c.Gossip, Ports: c.Ports, Advertise: c.Advertise, Join: c.Join, KeyFile: c.GossipKeyFile, Profile: c.GossipProfile,
-		Slots: c.Slots, Zone: c.Zone, Version: c.versionAndBuild(), Resolve: c.Resolve, Logger: c.Logger,
-		ReadKeys: readKeys, Optional: slices.Equal(c.Join, c.TokenAddresses.Gossip), SameUser: c.sameUser(),
+		Bind: c.Gossip, Ports: c.GossipPorts, Advertise: c.Advertise, Join: c.Join, KeyFile: c.GossipKeyFile, Profile: c.GossipProfile,
+		Slots: c.Slots, Zone: c.Zone, Version: c.versionAndBuild(), Resolve: c.Resolver, Logger: c.Logger,
+		ReadKeys: readKeys, Optional: slices.Equal(c.Join, c.TokenAddresses.Gossip), SameUser: c.requiresSameUserPeers(),
 	})
 	return err
 }
 
-// makeAgent creates the agent and its coordinator dialer.
-func (s *Server) makeAgent() error {
+// initAgent creates the agent and its coordinator dialer.
+func (s *Server) initAgent() error {
 	c := &s.config
 	credentials := insecure.NewCredentials()
-	if s.reloader != nil {
-		credentials = s.reloader.ClientCredentials(identity.Coordinator)
-	} else if c.sameUser() {
+	if s.certReloader != nil {
+		credentials = s.certReloader.ClientCredentials(identity.Coordinator)
+	} else if c.requiresSameUserPeers() {
 		credentials = identity.SameUser()
 	}
-	s.coordinators = newCoordinators(credentials, s.tokenServers, c.Logger)
-	var cluster agent.Cluster // nil with a tunnel, whose other end chooses the coordinator
+	s.coordinatorFinder = newCoordinatorFinder(credentials, s.tokenCoordinatorAddresses, c.Logger)
+	var cluster agent.AttachPolicy // nil with a tunnel, whose other end chooses the coordinator
 	if c.Tunneled {
-		s.coordinators.useTunnel(c.Tunnel)
+		s.coordinatorFinder.useTunnel(c.DialTunnel)
 	} else {
-		s.coordinators.seeds = s.gossip.Seeds
-		s.coordinators.joined = s.gossip.Joined
-		s.coordinators.home = c.Home
-		s.coordinators.homeChanged = c.HomeChanged
-		cluster = s.coordinators
+		s.coordinatorFinder.joinAddresses = s.gossip.Seeds
+		s.coordinatorFinder.hasJoinedGossip = s.gossip.Joined
+		s.coordinatorFinder.home = c.Home
+		s.coordinatorFinder.onHomeChanged = c.OnHomeChanged
+		cluster = s.coordinatorFinder
 	}
 	gpus, err := gpu.Find(c.GPUDevices)
 	if err != nil {
@@ -144,29 +144,29 @@ func (s *Server) makeAgent() error {
 	var programs *box.Config
 	if !c.Unconfined {
 		programs = new(c.Programs)
-		programs.Secrets = s.secrets()
+		programs.Secrets = s.secretFiles()
 	}
 	s.agent, err = agent.New(agent.Config{
 		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes,
-		Labels: c.Labels, Host: c.Host, Zone: c.Zone, Version: c.versionAndBuild(), Incarnation: s.incarnation, Network: s.network,
-		Cluster:       cluster,
-		Roots:         s.roots,
-		AllowCommands: command.Allowed(c.AllowCommands).WithShells(),
-		Owner:         c.Owner,
-		Programs:      programs,
-		Functions:     c.Functions,
-		NoSQL:         c.NoSQL,
-		DrainWithin:   c.DrainWithin,
-		DialLeader:    func(address string) (agent.Conn, error) { return s.coordinators.dialOnly(address) },
-		Dial:          s.dial, OpenStore: c.OpenStore, Logger: c.Logger, Supervisor: c.Supervisor, GPUs: gpus, PythonEnvs: c.PythonEnvs,
-		IdleExit: c.IdleExit, Until: c.Until, OnlyFor: c.OnlyFor, Exchange: s.exchange(), AfterAttempt: c.AfterAttempt,
+		Labels: c.Labels, Host: c.Host, Zone: c.Zone, Version: c.versionAndBuild(), Incarnation: s.incarnation, NetworkRules: s.networkRules,
+		AttachPolicy:     cluster,
+		DataRoots:        s.dataRoots,
+		AllowCommands:    command.Allowed(c.AllowCommands).WithShells(),
+		Owner:            c.Owner,
+		Sandbox:          programs,
+		Functions:        c.Functions,
+		NoSQL:            c.NoSQL,
+		DrainGracePeriod: c.DrainWithin,
+		DialLeader:       func(address string) (agent.Conn, error) { return s.coordinatorFinder.dialAddresses(address) },
+		Dial:             s.dialCoordinator, OpenStore: c.OpenStore, Logger: c.Logger, Supervisor: c.Supervisor, GPUs: gpus, PythonEnvs: c.PythonEnvs,
+		IdleTimeout: c.IdleExit, ExitDeadline: c.Until, OnlyForUsers: c.OnlyFor, ShuffleNetwork: s.shuffleNetwork(), AfterAttempt: c.AfterAttempt,
 	})
 	return err
 }
 
-// release frees the server's resources after New has failed.
-func (s *Server) release() error {
-	err := s.roots.Close()
+// releaseResources frees the server's resources after New has failed.
+func (s *Server) releaseResources() error {
+	err := s.dataRoots.Close()
 	if s.gossip != nil {
 		err = errors.Join(err, s.gossip.Leave(0))
 	}
@@ -187,9 +187,9 @@ func (s *Server) GossipAddr() string {
 // Agent returns the worker's agent, for its metrics.
 func (s *Server) Agent() *agent.Agent { return s.agent }
 
-// Reloader holds the worker's certificate. It is nil without TLS.
-func (s *Server) Reloader() *identity.Reloader { return s.reloader }
+// CertReloader holds the worker's certificate. It is nil without TLS.
+func (s *Server) CertReloader() *identity.Reloader { return s.certReloader }
 
 // Drain stops the worker gracefully, and Run then returns. Waiting batches go back to the coordinator. Running
-// batches get the given grace period; 0 means Config.DrainWithin.
+// batches get the given grace period; 0 means Config.DrainGracePeriod.
 func (s *Server) Drain(within time.Duration) { s.agent.Drain(within) }

@@ -28,32 +28,32 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// boss is a fake coordinator that the test controls. It serves sessions, and takes part in gossip.
-type boss struct {
+// fakeCoordinator is a fake coordinator that the test controls. It serves sessions, and takes part in gossip.
+type fakeCoordinator struct {
 	workpb.UnimplementedWorkerServiceServer
-	heard  chan *workpb.SessionRequest // the messages from all sessions
-	says   chan *workpb.SessionResponse
-	refuse error       // the error with which new sessions are refused
-	mute   atomic.Bool // if set, the boss doesn't answer heartbeats
-	peers  chan string // the addresses that sessions come from
+	requests          chan *workpb.SessionRequest // the messages from all sessions
+	responses         chan *workpb.SessionResponse
+	refusalErr        error       // the error with which new sessions are refused
+	ignoresHeartbeats atomic.Bool // if set, the boss doesn't answer heartbeats
+	peerAddresses     chan string // the addresses that sessions come from
 
-	listener net.Listener
-	server   *grpc.Server
-	addr     string
-	gossip   *gossip.Gossip
-	ended    chan error
-	end      context.CancelFunc
+	listener   net.Listener
+	server     *grpc.Server
+	addr       string
+	gossip     *gossip.Gossip
+	gossipDone chan error
+	stopGossip context.CancelFunc
 }
 
 // Session passes messages between a worker and the test.
-func (b *boss) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, workpb.SessionResponse]) error {
-	if b.refuse != nil {
-		return b.refuse
+func (b *fakeCoordinator) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, workpb.SessionResponse]) error {
+	if b.refusalErr != nil {
+		return b.refusalErr
 	}
 	ctx, cancel := context.WithCancel(stream.Context())
 	defer cancel()
 	from, _ := peer.FromContext(ctx)
-	b.peers <- from.Addr.String()
+	b.peerAddresses <- from.Addr.String()
 	go func() {
 		defer cancel()
 		for {
@@ -61,11 +61,11 @@ func (b *boss) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, wo
 			if err != nil {
 				return
 			}
-			if beat := request.GetHeartbeat(); beat != nil && !b.mute.Load() {
+			if beat := request.GetHeartbeat(); beat != nil && !b.ignoresHeartbeats.Load() {
 				stream.Send(&workpb.SessionResponse{Heartbeat: beat.GetSequence()})
 			}
 			select {
-			case b.heard <- request:
+			case b.requests <- request:
 			case <-ctx.Done():
 			}
 		}
@@ -74,7 +74,7 @@ func (b *boss) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, wo
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
-		case response := <-b.says:
+		case response := <-b.responses:
 			if err := stream.Send(response); err != nil {
 				return err
 			}
@@ -82,66 +82,66 @@ func (b *boss) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, wo
 	}
 }
 
-// open starts a fake coordinator. It binds gossip to the address bind, and joins the members at the addresses in
+// startFakeCoordinator starts a fake coordinator. It binds gossip to the address bind, and joins the members at the addresses in
 // join.
-func open(t *testing.T, bind string, join ...string) *boss {
+func startFakeCoordinator(t *testing.T, bind string, join ...string) *fakeCoordinator {
 	t.Helper()
-	return openWith(t, bind, join)
+	return startFakeCoordinatorWith(t, bind, join)
 }
 
-func openWith(t *testing.T, bind string, join []string, options ...grpc.ServerOption) *boss {
+func startFakeCoordinatorWith(t *testing.T, bind string, join []string, options ...grpc.ServerOption) *fakeCoordinator {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	b := &boss{heard: make(chan *workpb.SessionRequest, 1024), says: make(chan *workpb.SessionResponse), ended: make(chan error, 1), peers: make(chan string, 64), addr: listener.Addr().String()}
+	b := &fakeCoordinator{requests: make(chan *workpb.SessionRequest, 1024), responses: make(chan *workpb.SessionResponse), gossipDone: make(chan error, 1), peerAddresses: make(chan string, 64), addr: listener.Addr().String()}
 	b.listener = listener
 	b.server = grpc.NewServer(append(options, grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}))...)
 	workpb.RegisterWorkerServiceServer(b.server, b)
 	ctx, cancel := context.WithCancel(context.Background())
-	b.end = cancel
+	b.stopGossip = cancel
 	b.gossip, err = gossip.Start(ctx, gossip.Config{
 		Name: "boss", Incarnation: uint64(time.Now().UnixNano()), Role: gossip.Coordinator, Bind: bind, Join: join,
-		Addresses: []string{b.addr}, Profile: "local", Logger: quiet(),
+		Addresses: []string{b.addr}, Profile: "local", Logger: testLogger(),
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	go func() { b.ended <- b.gossip.Run(ctx) }()
+	go func() { b.gossipDone <- b.gossip.Run(ctx) }()
 	go b.server.Serve(listener)
 	t.Cleanup(b.crash)
 	return b
 }
 
 // crash stops the fake coordinator without announcing this through gossip.
-func (b *boss) crash() {
-	b.end()
-	<-b.ended
-	b.ended <- nil
+func (b *fakeCoordinator) crash() {
+	b.stopGossip()
+	<-b.gossipDone
+	b.gossipDone <- nil
 	b.server.Stop()
 }
 
-func quiet() *slog.Logger {
+func testLogger() *slog.Logger {
 	if testing.Verbose() {
 		return slog.New(slog.NewTextHandler(os.Stderr, nil))
 	}
 	return slog.New(slog.DiscardHandler)
 }
 
-// hand is a running worker.
-type hand struct {
+// testWorker is a running worker.
+type testWorker struct {
 	*Server
-	cancel context.CancelFunc
-	ended  chan error
+	cancel    context.CancelFunc
+	runResult chan error
 }
 
-// start runs a worker that joins the gossip member at an address.
-func start(t *testing.T, join string, change ...func(*Config)) *hand {
+// startWorker runs a worker that joins the gossip member at an address.
+func startWorker(t *testing.T, join string, change ...func(*Config)) *testWorker {
 	t.Helper()
 	config := Config{
 		Name: "w1", Join: []string{join}, Slots: 2, MemoryBytes: 1 << 28, TempDir: t.TempDir(),
-		AllowCommands: []string{"cat", "sleep"}, Zone: "here", Version: "v1", Logger: quiet(),
+		AllowCommands: []string{"cat", "sleep"}, Zone: "here", Version: "v1", Logger: testLogger(),
 	}
 	config.Programs.Sandbox = "auto" // the machine may lack bubblewrap
 	for _, c := range change {
@@ -157,29 +157,29 @@ func start(t *testing.T, join string, change ...func(*Config)) *hand {
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	h := &hand{Server: s, cancel: cancel, ended: make(chan error, 1)}
-	go func() { h.ended <- s.Run(ctx) }()
+	h := &testWorker{Server: s, cancel: cancel, runResult: make(chan error, 1)}
+	go func() { h.runResult <- s.Run(ctx) }()
 	t.Cleanup(func() {
 		cancel()
-		<-h.ended
+		<-h.runResult
 	})
 	return h
 }
 
 // wait waits for Run to return, and returns its error.
-func (h *hand) wait() error {
-	err := <-h.ended
-	h.ended <- nil
+func (h *testWorker) wait() error {
+	err := <-h.runResult
+	h.runResult <- nil
 	return err
 }
 
-// hear waits for a message from the worker for which the function want returns true.
-func hear[T any](t *testing.T, b *boss, want func(*workpb.SessionRequest) (T, bool)) T {
+// awaitRequest waits for a message from the worker for which the function want returns true.
+func awaitRequest[T any](t *testing.T, b *fakeCoordinator, want func(*workpb.SessionRequest) (T, bool)) T {
 	t.Helper()
 	deadline := time.After(time.Minute) // a lost gossip message is repaired within 30 s
 	for {
 		select {
-		case request := <-b.heard:
+		case request := <-b.requests:
 			if found, ok := want(request); ok {
 				return found
 			}
@@ -189,25 +189,25 @@ func hear[T any](t *testing.T, b *boss, want func(*workpb.SessionRequest) (T, bo
 	}
 }
 
-func attach(r *workpb.SessionRequest) (*workpb.Attach, bool) {
+func matchAttach(r *workpb.SessionRequest) (*workpb.Attach, bool) {
 	return r.GetAttach(), r.GetAttach() != nil
 }
 
-func outcome(r *workpb.SessionRequest) (*workpb.Outcome, bool) {
+func matchOutcome(r *workpb.SessionRequest) (*workpb.Outcome, bool) {
 	if len(r.GetOutcomes()) == 0 {
 		return nil, false
 	}
 	return r.GetOutcomes()[0], true
 }
 
-func answer() *workpb.SessionResponse {
+func attachedResponse() *workpb.SessionResponse {
 	return &workpb.SessionResponse{Attached: &workpb.Attached{
 		Term: 1, Protocol: protocol.Version, Lease: durationpb.New(20 * time.Second), Heartbeat: durationpb.New(time.Second),
 	}}
 }
 
-// work returns a grant for a batch that runs a program over inline records.
-func work(lease uint64, argv ...string) *workpb.SessionResponse {
+// commandGrant returns a grant for a batch that runs a program over inline records.
+func commandGrant(lease uint64, argv ...string) *workpb.SessionResponse {
 	return &workpb.SessionResponse{
 		Jobs: []*workpb.JobContext{{
 			Digest: strings.Join(argv, " "), Job: 1, JobId: "job",
@@ -233,10 +233,10 @@ func work(lease uint64, argv ...string) *workpb.SessionResponse {
 }
 
 // A worker finds its coordinator by gossip, identifies itself, and runs the programs that it allows.
-func TestAWorkerTakesPart(t *testing.T) {
-	b := open(t, "127.0.0.1:0")
-	h := start(t, b.gossip.Addr(), func(c *Config) { c.DataRoots = []string{t.TempDir()} })
-	a := hear(t, b, attach)
+func TestServer_AttachesAndRunsAllowedPrograms(t *testing.T) {
+	b := startFakeCoordinator(t, "127.0.0.1:0")
+	h := startWorker(t, b.gossip.Addr(), func(c *Config) { c.DataRoots = []string{t.TempDir()} })
+	a := awaitRequest(t, b, matchAttach)
 	if want := "v1+" + buildid.Own(); a.GetVersion() != want {
 		t.Errorf("the worker announces the version %q, want %q", a.GetVersion(), want)
 	}
@@ -244,13 +244,13 @@ func TestAWorkerTakesPart(t *testing.T) {
 		a.GetSession() <= a.GetIncarnation() || len(a.GetDataRoots()) != 1 || !strings.HasPrefix(h.GossipAddr(), "127.0.0.1:") {
 		t.Errorf("the attach is %v; gossip %s", a, h.GossipAddr())
 	}
-	b.says <- answer()
-	b.says <- work(1, "cat")
-	if done := hear(t, b, outcome); done.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
+	b.responses <- attachedResponse()
+	b.responses <- commandGrant(1, "cat")
+	if done := awaitRequest(t, b, matchOutcome); done.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
 		t.Errorf("the outcome is %v", done)
 	}
-	b.says <- work(2, "rm", "-rf", "/")
-	if refused := hear(t, b, outcome); refused.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE || !strings.Contains(refused.GetFailure().GetMessage(), "cat, sleep") {
+	b.responses <- commandGrant(2, "rm", "-rf", "/")
+	if refused := awaitRequest(t, b, matchOutcome); refused.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE || !strings.Contains(refused.GetFailure().GetMessage(), "cat, sleep") {
 		t.Errorf("a program that is not allowed: %v", refused)
 	}
 	// Probe the worker's gossip port, as a coordinator does after it loses the session.
@@ -268,34 +268,34 @@ func TestAWorkerTakesPart(t *testing.T) {
 
 // If a coordinator crashes and restarts at another address, the worker finds it again, and reports all its leases
 // and outcomes.
-func TestACoordinatorThatMoves(t *testing.T) {
-	b := open(t, "127.0.0.1:0")
-	h := start(t, b.gossip.Addr())
-	first := hear(t, b, attach)
-	b.says <- answer()
-	b.says <- work(1, "cat")
-	hear(t, b, outcome)
+func TestFailover_FindsCoordinatorAtNewAddress(t *testing.T) {
+	b := startFakeCoordinator(t, "127.0.0.1:0")
+	h := startWorker(t, b.gossip.Addr())
+	first := awaitRequest(t, b, matchAttach)
+	b.responses <- attachedResponse()
+	b.responses <- commandGrant(1, "cat")
+	awaitRequest(t, b, matchOutcome)
 	b.crash()
-	again := open(t, "127.0.0.1:0", h.GossipAddr())
-	a := hear(t, again, attach)
+	again := startFakeCoordinator(t, "127.0.0.1:0", h.GossipAddr())
+	a := awaitRequest(t, again, matchAttach)
 	if a.GetIncarnation() != first.GetIncarnation() || a.GetSession() <= first.GetSession() || len(a.GetLeases()) != 1 || len(a.GetJobs()) != 1 {
 		t.Errorf("the attach is %v", a)
 	}
 }
 
 // With several coordinators, the worker tries the latest leader first, and dead coordinators last.
-func TestTheLeaderIsAskedFirst(t *testing.T) {
-	c := newCoordinators(insecure.NewCredentials(), new(Server).tokenServers, quiet())
-	if _, err := c.dial(""); api.CodeOf(err) != api.Unavailable {
+func TestFailover_DialsLatestLeaderFirst(t *testing.T) {
+	c := newCoordinatorFinder(insecure.NewCredentials(), new(Server).tokenCoordinatorAddresses, testLogger())
+	if _, err := c.dialAnyCoordinator(""); api.CodeOf(err) != api.Unavailable {
 		t.Errorf("nobody is known: %v", err)
 	}
 	saw := func(name string, term uint64, state gossip.State, leads bool, want ...string) {
 		t.Helper()
 		m := gossip.Member{Name: name, Role: gossip.Coordinator, Term: term, Addresses: []string{name + ":1"}, State: state}
-		if got := c.observe(m); got != leads {
+		if got := c.recordGossipMember(m); got != leads {
 			t.Errorf("%s is a new leader: %t", name, got)
 		}
-		if got := c.known(); !slices.Equal(got, want) {
+		if got := c.candidateAddresses(); !slices.Equal(got, want) {
 			t.Errorf("they are asked in the order %q, want %q", got, want)
 		}
 	}
@@ -309,45 +309,45 @@ func TestTheLeaderIsAskedFirst(t *testing.T) {
 }
 
 // The worker leaves a frozen leader as soon as gossip reports the next leader.
-func TestAStillLeaderIsLeft(t *testing.T) {
-	old := open(t, "127.0.0.1:0")
+func TestFailover_LeavesFrozenLeader(t *testing.T) {
+	old := startFakeCoordinator(t, "127.0.0.1:0")
 	old.gossip.Lead(1, gossip.LogName{})
-	start(t, old.gossip.Addr())
-	first := hear(t, old, attach)
-	old.says <- answer()
+	startWorker(t, old.gossip.Addr())
+	first := awaitRequest(t, old, matchAttach)
+	old.responses <- attachedResponse()
 	// Wait until the worker has read the answer, because it ignores elections while it attaches.
-	hear(t, old, func(r *workpb.SessionRequest) (any, bool) {
+	awaitRequest(t, old, func(r *workpb.SessionRequest) (any, bool) {
 		return nil, r.GetHeartbeat() != nil && r.GetAttach() == nil
 	})
 	// A frozen leader completes no new connection. The worker would try it if the next leader is slow to answer.
 	old.listener.Close()
-	next := open(t, "127.0.0.1:0", old.gossip.Addr())
+	next := startFakeCoordinator(t, "127.0.0.1:0", old.gossip.Addr())
 	next.gossip.Lead(2, gossip.LogName{})
-	if second := hear(t, next, attach); second.GetSession() <= first.GetSession() {
+	if second := awaitRequest(t, next, matchAttach); second.GetSession() <= first.GetSession() {
 		t.Errorf("session %d follows %d", second.GetSession(), first.GetSession())
 	}
 }
 
 // If a coordinator receives messages but doesn't answer, the worker drops the connection and opens a new one.
-func TestASilentCoordinatorIsLeft(t *testing.T) {
-	b := open(t, "127.0.0.1:0")
-	start(t, b.gossip.Addr())
-	first := hear(t, b, attach)
-	b.says <- answer()
-	b.mute.Store(true)
-	second := hear(t, b, attach)
-	if from, again := <-b.peers, <-b.peers; from == again || second.GetSession() <= first.GetSession() {
+func TestFailover_ReconnectsIfCoordinatorIsSilent(t *testing.T) {
+	b := startFakeCoordinator(t, "127.0.0.1:0")
+	startWorker(t, b.gossip.Addr())
+	first := awaitRequest(t, b, matchAttach)
+	b.responses <- attachedResponse()
+	b.ignoresHeartbeats.Store(true)
+	second := awaitRequest(t, b, matchAttach)
+	if from, again := <-b.peerAddresses, <-b.peerAddresses; from == again || second.GetSession() <= first.GetSession() {
 		t.Errorf("session %d from %s, then %d from %s", first.GetSession(), from, second.GetSession(), again)
 	}
 }
 
-func TestADrainedWorkerLeaves(t *testing.T) {
-	b := open(t, "127.0.0.1:0")
+func TestServer_LeavesGossipAfterDrain(t *testing.T) {
+	b := startFakeCoordinator(t, "127.0.0.1:0")
 	left := make(chan gossip.State, 64)
 	b.gossip.Watch(func(m gossip.Member) { left <- m.State })
-	h := start(t, b.gossip.Addr())
-	hear(t, b, attach)
-	b.says <- answer()
+	h := startWorker(t, b.gossip.Addr())
+	awaitRequest(t, b, matchAttach)
+	b.responses <- attachedResponse()
 	h.Drain(time.Minute)
 	if err := h.wait(); err != nil {
 		t.Errorf("Run = %v", err)
@@ -362,32 +362,32 @@ func TestADrainedWorkerLeaves(t *testing.T) {
 	}
 }
 
-func TestARefusedWorkerEnds(t *testing.T) {
-	b := open(t, "127.0.0.1:0")
-	b.refuse = rpc.Errorf(api.Invalid, "worker w1 speaks protocol 1: upgrade it")
-	log := newWatched("level=WARN", "refuses the worker", "upgrade it")
-	h := start(t, b.gossip.Addr(), func(c *Config) { c.Logger = log.logger() })
+func TestServer_ExitsOnPermanentRefusal(t *testing.T) {
+	b := startFakeCoordinator(t, "127.0.0.1:0")
+	b.refusalErr = rpc.Errorf(api.Invalid, "worker w1 speaks protocol 1: upgrade it")
+	log := newLogWatcher("level=WARN", "refuses the worker", "upgrade it")
+	h := startWorker(t, b.gossip.Addr(), func(c *Config) { c.Logger = log.logger() })
 	<-log.seen
 	if err := h.wait(); api.CodeOf(err) != api.Invalid || err.Error() != "worker w1 speaks protocol 1: upgrade it" {
 		t.Errorf("Run = %v", err)
 	}
 }
 
-func TestAStoppedWorkerEndsAtOnce(t *testing.T) {
-	b := open(t, "127.0.0.1:0")
-	h := start(t, b.gossip.Addr())
-	hear(t, b, attach)
-	b.says <- answer()
-	b.says <- work(1, "sleep", "600")
+func TestServer_StopsImmediatelyOnCancel(t *testing.T) {
+	b := startFakeCoordinator(t, "127.0.0.1:0")
+	h := startWorker(t, b.gossip.Addr())
+	awaitRequest(t, b, matchAttach)
+	b.responses <- attachedResponse()
+	b.responses <- commandGrant(1, "sleep", "600")
 	running := func(r *workpb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 }
-	hear(t, b, running)
+	awaitRequest(t, b, running)
 	h.cancel()
 	if err := h.wait(); !errors.Is(err, context.Canceled) {
 		t.Errorf("Run = %v", err)
 	}
 }
 
-func TestAWrongConfigurationSaysAll(t *testing.T) {
+func TestConfig_ReportsAllErrors(t *testing.T) {
 	_, err := Reserve(t.Context(), Config{
 		Name: "a b", Gossip: "nowhere", DataRoots: []string{"/no/such/folder"}, MemoryBytes: 1, TempBytes: 1,
 		Slots: 1 << 20, Labels: map[string]string{strings.Repeat("x", 100): ""}, Zone: strings.Repeat("z", 64),
@@ -404,7 +404,7 @@ func TestAWrongConfigurationSaysAll(t *testing.T) {
 
 // A worker that can't start reports each problem once. If --join is wrong, the worker reports only that error, and
 // not the further errors that it causes.
-func TestWhereAWorkerIs(t *testing.T) {
+func TestConfig_ReportsEachAddressErrorOnce(t *testing.T) {
 	unknown := func(context.Context, string) ([]netip.Addr, error) { return nil, errors.New("no such host") }
 	for name, test := range map[string]struct {
 		config    Config
@@ -417,8 +417,8 @@ func TestWhereAWorkerIs(t *testing.T) {
 		"a large port":        {Config{Join: []string{"127.0.0.1:1"}, Gossip: "127.0.0.1:65536"}, "--gossip", "--insecure"},
 		"exposed":             {Config{Join: []string{"127.0.0.1:1"}, Gossip: ":0"}, "a worker on all addresses lets anyone who can reach it impersonate a coordinator", "submit"},
 		"behind another":      {Config{Join: []string{"127.0.0.1:1"}, Advertise: "192.0.2.77:9"}, "all addresses", "submit"},
-		"a name unknown":      {Config{Join: []string{"foo.invalid:7401"}, Resolve: unknown}, "foo.invalid:7401", "submit"},
-		"unknown, but gossip": {Config{Join: []string{"foo.invalid:7401"}, Resolve: unknown, Gossip: "0.0.0.0:0"}, "a worker on 0.0.0.0", "foo.invalid"},
+		"a name unknown":      {Config{Join: []string{"foo.invalid:7401"}, Resolver: unknown}, "foo.invalid:7401", "submit"},
+		"unknown, but gossip": {Config{Join: []string{"foo.invalid:7401"}, Resolver: unknown, Gossip: "0.0.0.0:0"}, "a worker on 0.0.0.0", "foo.invalid"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			test.config.Name, test.config.MemoryBytes, test.config.TempDir = "w", 1<<28, t.TempDir()
@@ -434,24 +434,24 @@ func TestWhereAWorkerIs(t *testing.T) {
 }
 
 // If a worker's advertised address belongs to its own machine, the worker binds gossip to that address.
-func TestAdvertiseAlone(t *testing.T) {
-	c, err := Config{Join: []string{"127.0.0.1:1"}, Advertise: "127.0.0.1:9"}.place(t.Context())
+func TestConfig_BindsGossipToLocalAdvertisedAddress(t *testing.T) {
+	c, err := Config{Join: []string{"127.0.0.1:1"}, Advertise: "127.0.0.1:9"}.withGossipAddress(t.Context())
 	if err != nil || c.Gossip != "127.0.0.1:9" {
 		t.Errorf("it gossips on %q, %v", c.Gossip, err)
 	}
 }
 
 // A worker that is deliberately left unprotected logs a warning.
-func TestAnOpenWorkerSaysSo(t *testing.T) {
-	b := open(t, "127.0.0.1:0")
-	log := newWatched("level=WARN", "anyone", "as --insecure says")
-	start(t, b.gossip.Addr(), func(c *Config) { c.Logger, c.Gossip, c.Insecure = log.logger(), "0.0.0.0:0", true })
+func TestServer_WarnsIfInsecure(t *testing.T) {
+	b := startFakeCoordinator(t, "127.0.0.1:0")
+	log := newLogWatcher("level=WARN", "anyone", "as --insecure says")
+	startWorker(t, b.gossip.Addr(), func(c *Config) { c.Logger, c.Gossip, c.Insecure = log.logger(), "0.0.0.0:0", true })
 	<-log.seen
 }
 
-func TestNamesAreInvented(t *testing.T) {
-	a, b := randomName(), randomName()
-	if a == b || len(a) > maxZone || strings.ContainsFunc(a, forbiddenInName) {
+func TestConfig_RandomNamesAreValidAndDistinct(t *testing.T) {
+	a, b := randomWorkerName(), randomWorkerName()
+	if a == b || len(a) > maxZoneBytes || strings.ContainsFunc(a, isForbiddenInName) {
 		t.Errorf("names are %q and %q", a, b)
 	}
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
-// certificates returns certificates for a coordinator and a worker, by name.
-func certificates(t *testing.T) map[string]identity.Files {
+// issueCertificates returns certificates for a coordinator and a worker, by name.
+func issueCertificates(t *testing.T) map[string]identity.Files {
 	t.Helper()
 	dir := t.TempDir()
 	if err := identity.MakeCA(dir, 2*time.Hour); err != nil {
@@ -30,48 +30,48 @@ func certificates(t *testing.T) map[string]identity.Files {
 	return all
 }
 
-func reloader(t *testing.T, files identity.Files) *identity.Reloader {
+func openReloader(t *testing.T, files identity.Files) *identity.Reloader {
 	t.Helper()
 	k, err := identity.Open(files)
 	if err != nil {
 		t.Fatal(err)
 	}
-	k.LogTo(quiet())
+	k.LogTo(testLogger())
 	return k
 }
 
 // A worker with TLS connects to a coordinator that has a coordinator's certificate.
-func TestACoordinatorWithACertificate(t *testing.T) {
-	certs := certificates(t)
-	b := openWith(t, "127.0.0.1:0", nil, grpc.Creds(reloader(t, certs["coordinator"]).ServerCredentials()))
-	start(t, b.gossip.Addr(), func(c *Config) { c.TLS = certs["worker"] })
-	hear(t, b, attach)
+func TestTLS_AcceptsCoordinatorCertificate(t *testing.T) {
+	certs := issueCertificates(t)
+	b := startFakeCoordinatorWith(t, "127.0.0.1:0", nil, grpc.Creds(openReloader(t, certs["coordinator"]).ServerCredentials()))
+	startWorker(t, b.gossip.Addr(), func(c *Config) { c.TLS = certs["worker"] })
+	awaitRequest(t, b, matchAttach)
 }
 
 // A worker sends nothing to a server that only claims to be a coordinator.
-func TestAFalseCoordinator(t *testing.T) {
-	certs := certificates(t)
-	b := openWith(t, "127.0.0.1:0", nil, grpc.Creds(reloader(t, certs["worker"]).ServerCredentials()))
-	log := newWatched("no session", "coordinator")
-	start(t, b.gossip.Addr(), func(c *Config) { c.TLS, c.Logger = certs["worker"], log.logger() })
+func TestTLS_RejectsServerWithoutCoordinatorRole(t *testing.T) {
+	certs := issueCertificates(t)
+	b := startFakeCoordinatorWith(t, "127.0.0.1:0", nil, grpc.Creds(openReloader(t, certs["worker"]).ServerCredentials()))
+	log := newLogWatcher("no session", "coordinator")
+	startWorker(t, b.gossip.Addr(), func(c *Config) { c.TLS, c.Logger = certs["worker"], log.logger() })
 	<-log.seen
 	select {
-	case r := <-b.heard:
+	case r := <-b.requests:
 		t.Errorf("it was told %v", r)
 	default:
 	}
 }
 
-// watched is a log writer that detects a line with the given words.
-type watched struct {
+// logWatcher is a log writer that detects a line with the given words.
+type logWatcher struct {
 	words []string
 	seen  chan struct{}
 }
 
-func newWatched(words ...string) *watched { return &watched{words, make(chan struct{}, 1)} }
+func newLogWatcher(words ...string) *logWatcher { return &logWatcher{words, make(chan struct{}, 1)} }
 
 // Write checks a line for the words.
-func (w *watched) Write(line []byte) (int, error) {
+func (w *logWatcher) Write(line []byte) (int, error) {
 	for _, word := range w.words {
 		if !strings.Contains(string(line), word) {
 			return len(line), nil
@@ -84,14 +84,14 @@ func (w *watched) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-func (w *watched) logger() *slog.Logger { return slog.New(slog.NewTextHandler(w, nil)) }
+func (w *logWatcher) logger() *slog.Logger { return slog.New(slog.NewTextHandler(w, nil)) }
 
 // The worker warns if jobs could read its key.
-func TestAKeyInADataFolder(t *testing.T) {
-	certs := certificates(t)
-	b := openWith(t, "127.0.0.1:0", nil, grpc.Creds(reloader(t, certs["coordinator"]).ServerCredentials()))
-	log := newWatched("level=WARN", "data folder", certs["worker"].Key)
-	start(t, b.gossip.Addr(), func(c *Config) {
+func TestTLS_WarnsIfKeyIsInDataRoot(t *testing.T) {
+	certs := issueCertificates(t)
+	b := startFakeCoordinatorWith(t, "127.0.0.1:0", nil, grpc.Creds(openReloader(t, certs["coordinator"]).ServerCredentials()))
+	log := newLogWatcher("level=WARN", "data folder", certs["worker"].Key)
+	startWorker(t, b.gossip.Addr(), func(c *Config) {
 		c.TLS, c.Logger, c.DataRoots = certs["worker"], log.logger(), []string{filepath.Dir(certs["worker"].Key)}
 	})
 	<-log.seen

@@ -17,13 +17,13 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// ownPrefix is the start of the name of a worker's certificate folder. The worker's name follows it.
-const ownPrefix = "worker-"
+// certFolderPrefix is the start of the name of a worker's certificate folder. The worker's name follows it.
+const certFolderPrefix = "worker-"
 
-// enrol sets up a certificate for a worker that has a token. After a restart, the worker reuses its earlier
+// enrollWithToken sets up a certificate for a worker that has a token. After a restart, the worker reuses its earlier
 // certificate and name. The returned lock keeps other workers from using the same certificate. A pool's worker is
 // replaced rather than restarted, so it keeps its keys only in memory.
-func (c Config) enrol() (Config, *os.File, error) {
+func (c Config) enrollWithToken() (Config, *os.File, error) {
 	if c.Token == "" {
 		return c, nil, nil
 	}
@@ -49,15 +49,15 @@ func (c Config) enrol() (Config, *os.File, error) {
 		}
 		return c, nil, err
 	}
-	state, err := store.MakeStateFolder()
+	stateFolder, err := store.MakeStateFolder()
 	if err != nil {
 		return c, nil, fmt.Errorf("there is no place for the worker's certificate: %w", err)
 	}
-	dir, lock, err := c.lockCertFolder(state)
+	dir, lock, err := c.lockCertFolder(stateFolder)
 	if err != nil {
 		return c, nil, err
 	}
-	c.Name = strings.TrimPrefix(filepath.Base(dir), ownPrefix)
+	c.Name = strings.TrimPrefix(filepath.Base(dir), certFolderPrefix)
 	cert, err := identity.OpenOwn(dir, token)
 	if err != nil {
 		// Remove the lock file, and then the folder if it is empty.
@@ -75,31 +75,31 @@ func (c Config) enrol() (Config, *os.File, error) {
 
 // lockCertFolder finds and locks the worker's certificate folder. A worker without a name takes the first of this
 // host's certificate folders that isn't locked. If all are locked, it creates a new folder.
-func (c Config) lockCertFolder(state string) (dir string, lock *os.File, err error) {
+func (c Config) lockCertFolder(stateFolder string) (dir string, lock *os.File, err error) {
 	if c.Name != "" {
-		if err := c.checkName(); err != nil {
+		if err := c.validateName(); err != nil {
 			return "", nil, err
 		}
-		dir = filepath.Join(state, ownPrefix+c.Name)
-		if lock, err = lockFolder(dir); err != nil {
+		dir = filepath.Join(stateFolder, certFolderPrefix+c.Name)
+		if lock, err = createAndLockFolder(dir); err != nil {
 			err = fmt.Errorf("another worker of the name %s runs here, or its folder can't be used: %w", c.Name, err)
 		}
 		return dir, lock, err
 	}
-	before, err := filepath.Glob(filepath.Join(state, ownPrefix+hostName()+"-*"))
+	existingFolders, err := filepath.Glob(filepath.Join(stateFolder, certFolderPrefix+shortHostName()+"-*"))
 	if err != nil {
 		return "", nil, err
 	}
-	for _, dir := range append(before, filepath.Join(state, ownPrefix+randomName())) {
-		if lock, err = lockFolder(dir); err == nil {
+	for _, dir := range append(existingFolders, filepath.Join(stateFolder, certFolderPrefix+randomWorkerName())) {
+		if lock, err = createAndLockFolder(dir); err == nil {
 			return dir, lock, nil
 		}
 	}
 	return "", nil, fmt.Errorf("there is no place for the worker's certificate: %w", err)
 }
 
-// lockFolder creates a folder if necessary, and locks it until the returned file is closed.
-func lockFolder(dir string) (*os.File, error) {
+// createAndLockFolder creates a folder if necessary, and locks it until the returned file is closed.
+func createAndLockFolder(dir string) (*os.File, error) {
 	if err := durable.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
@@ -113,30 +113,30 @@ func lockFolder(dir string) (*os.File, error) {
 	return f, nil
 }
 
-// dial connects to a coordinator, after renewing the certificate if that is due.
-func (s *Server) dial(address string) (agent.Conn, error) {
-	s.leader.Store(address)
-	if err := s.refresh(context.Background()); err != nil {
+// dialCoordinator connects to a coordinator, after renewing the certificate if that is due.
+func (s *Server) dialCoordinator(address string) (agent.Conn, error) {
+	s.lastDialedLeader.Store(address)
+	if err := s.renewCertificateIfDue(context.Background()); err != nil {
 		return nil, err
 	}
-	return s.coordinators.dial(address)
+	return s.coordinatorFinder.dialAnyCoordinator(address)
 }
 
-// refresh renews the worker's own certificate, if it has one and the renewal is due.
-func (s *Server) refresh(ctx context.Context) error {
-	if s.own == nil {
+// renewCertificateIfDue renews the worker's own certificate, if it has one and the renewal is due.
+func (s *Server) renewCertificateIfDue(ctx context.Context) error {
+	if s.ownCertificate == nil {
 		return nil
 	}
 	// Dial the leader, because only the leader signs certificates.
-	leader, _ := s.leader.Load().(string)
-	return s.own.Refresh(ctx, s.config.Name, s.config.Logger, func() (identity.Conn, error) { return s.coordinators.dial(leader) })
+	leader, _ := s.lastDialedLeader.Load().(string)
+	return s.ownCertificate.Refresh(ctx, s.config.Name, s.config.Logger, func() (identity.Conn, error) { return s.coordinatorFinder.dialAnyCoordinator(leader) })
 }
 
-// tokenServers returns the coordinators' addresses that are in the token, or that the last certificate renewal has
+// tokenCoordinatorAddresses returns the coordinators' addresses that are in the token, or that the last certificate renewal has
 // returned.
-func (s *Server) tokenServers() []string {
-	if s.own == nil {
+func (s *Server) tokenCoordinatorAddresses() []string {
+	if s.ownCertificate == nil {
 		return nil
 	}
-	return slices.Concat(s.config.TokenAddresses.Servers, s.own.Servers())
+	return slices.Concat(s.config.TokenAddresses.Servers, s.ownCertificate.Servers())
 }

@@ -12,7 +12,7 @@ import (
 
 // Unnamed workers on one machine each get their own certificate. A restarted worker gets its earlier certificate
 // back.
-func TestHomesOfWorkers(t *testing.T) {
+func TestToken_GivesEachWorkerItsOwnCertFolder(t *testing.T) {
 	state, dir := t.TempDir(), t.TempDir()
 	t.Setenv("XDG_STATE_HOME", state)
 	if err := identity.MakeCA(dir, 2*time.Hour); err != nil {
@@ -27,7 +27,7 @@ func TestHomesOfWorkers(t *testing.T) {
 	}
 	good := token(identity.Worker, time.Hour)
 	enrol := func() (string, *os.File) {
-		c, lock, err := good.enrol()
+		c, lock, err := good.enrollWithToken()
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -52,7 +52,7 @@ func TestHomesOfWorkers(t *testing.T) {
 	named.Name = two
 	refused := func(c Config, says string) {
 		t.Helper()
-		if _, _, err := c.enrol(); err == nil || !strings.Contains(err.Error(), says) {
+		if _, _, err := c.enrollWithToken(); err == nil || !strings.Contains(err.Error(), says) {
 			t.Errorf("want %q: %v", says, err)
 		}
 	}

@@ -5,12 +5,12 @@ import (
 	"time"
 )
 
-// attachedMachine returns a machine that has attached at time 0.
-func attachedMachine(slots int) *Machine {
+// newAttachedMachine returns a machine that has attached at time 0.
+func newAttachedMachine(slots int) *Machine {
 	m := New(Config{Slots: slots})
 	m.Step(0, 1, Ticked{})
-	m.Step(0, 1, Opened{m.Session()})
-	m.Step(0, 1, Received{m.Session(), Response{Attached: &Attached{Lease: 10 * time.Second, Heartbeat: time.Second}}})
+	m.Step(0, 1, LinkOpened{m.SessionNumber()})
+	m.Step(0, 1, ResponseReceived{m.SessionNumber(), Response{Attached: &AttachResponse{LeaseDuration: 10 * time.Second, HeartbeatInterval: time.Second}}})
 	return m
 }
 
@@ -18,26 +18,26 @@ func attachedMachine(slots int) *Machine {
 // leases, and further leases are waiting meanwhile.
 func BenchmarkLeaseCycle(b *testing.B) {
 	const burst, held = 64, 4000
-	m := attachedMachine(burst)
+	m := newAttachedMachine(burst)
 	granted := uint64(0)
 	grant := func(n int) []Lease {
 		leases := make([]Lease, n)
 		for i := range leases {
 			granted++
-			leases[i].Fence.Lease = granted
+			leases[i].Fence.LeaseNumber = granted
 		}
 		return leases
 	}
-	m.Step(0, 1, Received{m.Session(), Response{Grants: grant(held)}})
-	acks, ended := make([]Ack, burst), uint64(0)
+	m.Step(0, 1, ResponseReceived{m.SessionNumber(), Response{Grants: grant(held)}})
+	acks, ended := make([]OutcomeAck, burst), uint64(0)
 	b.ReportAllocs()
 	for b.Loop() {
 		for i := range acks {
 			ended++
-			acks[i].Fence.Lease = ended
-			m.Step(0, 1, Finished{Fence: acks[i].Fence, Result: true})
+			acks[i].Fence.LeaseNumber = ended
+			m.Step(0, 1, LeaseFinished{Fence: acks[i].Fence, Result: true})
 		}
-		m.Step(0, 1, Received{m.Session(), Response{Grants: grant(burst), Acks: acks}})
+		m.Step(0, 1, ResponseReceived{m.SessionNumber(), Response{Grants: grant(burst), Acks: acks}})
 	}
 	b.ReportMetric(float64(b.N*burst)/b.Elapsed().Seconds(), "leases/s")
 }

@@ -2,86 +2,86 @@ package session
 
 import "time"
 
-// drain is the state of a graceful shutdown.
-type drain struct {
-	on       bool
-	why      Reason
-	killed   bool   // the deadline has passed, and the running leases were killed
-	deadline Time   // the end of the grace period, or never
-	beat     uint64 // once this heartbeat is answered, no grant is in flight
+// drainState is the state of a graceful shutdown.
+type drainState struct {
+	isActive         bool
+	leaveReason      ExitReason
+	hasKilledLeases  bool   // the deadline has passed, and the running leases were killed
+	deadline         Time   // the end of the grace period, or never
+	barrierHeartbeat uint64 // once this heartbeat is answered, no grant is in flight
 	// streamDeadline is when a drain without a deadline kills the leases of streams; otherwise it is never. Such a
 	// lease can last for minutes, and loses no work, because its stream resumes from a checkpoint on another worker.
 	streamDeadline Time
 }
 
 // hasDeadline reports whether a drain is in progress that ends even if its leases don't.
-func (d *drain) hasDeadline() bool { return d.on && d.deadline != never }
+func (d *drainState) hasDeadline() bool { return d.isActive && d.deadline != never }
 
 // startDrain gives the waiting leases back to the coordinator, and lets the running leases finish. A second call
 // can only shorten the grace period.
-func (m *Machine) startDrain(within time.Duration) {
-	if within == 0 {
-		within = m.config.Drain
+func (m *Machine) startDrain(gracePeriod time.Duration) {
+	if gracePeriod == 0 {
+		gracePeriod = m.config.DrainGracePeriod
 	}
-	deadline := m.now.Add(within)
-	if m.drain.on {
+	deadline := m.now.Add(gracePeriod)
+	if m.drain.isActive {
 		m.drain.deadline = min(m.drain.deadline, deadline)
-		m.expireDrain()
+		m.enforceDrainDeadline()
 		return
 	}
-	m.drain = drain{on: true, deadline: deadline, streamDeadline: never}
+	m.drain = drainState{isActive: true, deadline: deadline, streamDeadline: never}
 	if deadline == never {
-		m.drain.streamDeadline = m.now.Add(DefaultDrain)
+		m.drain.streamDeadline = m.now.Add(DefaultDrainGracePeriod)
 	}
-	waited := m.leases.waiting
+	unstarted := m.leases.waiting
 	m.leases.waiting = nil
-	for _, e := range waited {
-		m.report(e, nil, 0)
+	for _, e := range unstarted {
+		m.reportOutcome(e, nil, 0)
 	}
-	m.message.Drain = m.link.phase >= attaching
-	if m.link.phase == attached {
-		m.leaveAfterBeat()
+	m.pendingMessage.IsDraining = m.link.phase >= linkAttaching
+	if m.link.phase == linkAttached {
+		m.scheduleDrainHeartbeat()
 	}
 }
 
-// leaveAfterBeat schedules a heartbeat to go with the message that announces the drain. Any lease that the
+// scheduleDrainHeartbeat schedules a heartbeat to go with the message that announces the drain. Any lease that the
 // coordinator granted before this message either arrives before the heartbeat's answer, or is withdrawn without
 // being sent. So after that answer, no grant is in flight.
-func (m *Machine) leaveAfterBeat() {
-	m.link.nextBeat = m.now
-	m.drain.beat = m.link.sequence + 1
+func (m *Machine) scheduleDrainHeartbeat() {
+	m.link.nextHeartbeatAt = m.now
+	m.drain.barrierHeartbeat = m.link.lastSentHeartbeat + 1
 }
 
-func (m *Machine) expireDrain() {
-	if !m.drain.on || m.drain.killed || m.now < m.nextOfDrain() {
+func (m *Machine) enforceDrainDeadline() {
+	if !m.drain.isActive || m.drain.hasKilledLeases || m.now < m.nextDrainDeadline() {
 		return
 	}
-	m.drain.killed = m.now >= m.drain.deadline
+	m.drain.hasKilledLeases = m.now >= m.drain.deadline
 	m.drain.streamDeadline = never
-	for _, e := range m.leases.all() {
-		if e.phase == running && (m.drain.killed || e.lease.Stream) {
-			m.kill(e, true)
+	for _, e := range m.leases.inGrantOrder() {
+		if e.phase == leaseRunning && (m.drain.hasKilledLeases || e.lease.IsStream) {
+			m.killLease(e, true)
 		}
 	}
 }
 
 // hasDrained reports whether the worker can exit. All outcomes must be acknowledged, and the worker must hold no
 // output. If a coordinator is connected, it must have seen the drain. These conditions no longer apply once the
-// time is LeaveAfter past the drain's deadline.
+// time is PostDrainTimeout past the drain's deadline.
 func (m *Machine) hasDrained() bool {
 	d := &m.drain
 	l := &m.link
-	known := l.phase < attaching || l.phase == attached && l.answered >= d.beat
-	empty := len(m.leases.held) == 0 && !m.holding
-	return d.on && (empty && known || m.now >= d.deadline.Add(LeaveAfter))
+	isDrainAcknowledged := l.phase < linkAttaching || l.phase == linkAttached && l.lastAckedHeartbeat >= d.barrierHeartbeat
+	holdsNothing := len(m.leases.byFence) == 0 && !m.hasLocalOutputs
+	return d.isActive && (holdsNothing && isDrainAcknowledged || m.now >= d.deadline.Add(PostDrainTimeout))
 }
 
-func (m *Machine) nextOfDrain() Time {
+func (m *Machine) nextDrainDeadline() Time {
 	switch {
-	case !m.drain.on:
+	case !m.drain.isActive:
 		return never
-	case !m.drain.killed:
+	case !m.drain.hasKilledLeases:
 		return min(m.drain.deadline, m.drain.streamDeadline)
 	}
-	return m.drain.deadline.Add(LeaveAfter)
+	return m.drain.deadline.Add(PostDrainTimeout)
 }

@@ -6,162 +6,164 @@ import (
 	"slices"
 )
 
-// leases holds the waiting leases, the running leases and the unacknowledged outcomes.
-type leases struct {
-	held        map[Fence]*entry
-	waiting     []*entry // in grant order
-	running     int
-	slotSharers int   // how many of the running leases are slot sharers
-	taken       int   // slots in use
-	finished    int   // the number of unacknowledged outcomes
-	kept        int64 // the size of these outcomes in bytes
+// leaseTable holds the waiting leases, the running leases and the unacknowledged outcomes.
+type leaseTable struct {
+	byFence             map[Fence]*leaseEntry
+	waiting             []*leaseEntry // in grant order
+	runningCount        int
+	slotSharerCount     int   // how many of the running leases are slot sharers
+	slotsInUse          int   // slots in use
+	unackedOutcomeCount int   // the number of unacknowledged outcomes
+	unackedOutcomeBytes int64 // the size of these outcomes in bytes
 }
 
-// entry is a lease that the worker holds, and later that lease's outcome.
-type entry struct {
-	lease  Lease
-	phase  phase
-	killed bool
-	began  Time  // the start time
-	result any   // Outcome.Result, in phase finished
-	size   int64 // Outcome.Bytes
+// leaseEntry is a lease that the worker holds, and later that lease's outcome.
+type leaseEntry struct {
+	lease       Lease
+	phase       leasePhase
+	wasKilled   bool
+	startedAt   Time  // the start time
+	result      any   // Outcome.Result, in phase finished
+	resultBytes int64 // Outcome.ResultBytes
 }
 
-func (e *entry) outcome() Outcome { return Outcome{e.lease, e.result, e.size} }
+func (e *leaseEntry) outcome() Outcome { return Outcome{e.lease, e.result, e.resultBytes} }
 
-// phase is the state of a lease on the worker.
-type phase uint8
+// leasePhase is the state of a lease on the worker.
+type leasePhase uint8
 
 const (
-	waiting  phase = iota // it waits for a slot
-	running               // it runs; a killed lease stays in this phase until Finished
-	finished              // the outcome is unacknowledged
+	leaseWaiting  leasePhase = iota // it waits for a slot
+	leaseRunning                    // it runs; a killed lease stays in this phase until Finished
+	leaseFinished                   // the outcome is unacknowledged
 )
 
-// outcomeBytes is the memory overhead of an outcome, excluding its result.
-const outcomeBytes = 256
+// outcomeOverheadBytes is the memory overhead of an outcome, excluding its result.
+const outcomeOverheadBytes = 256
 
-func (e *entry) bytes() int64 { return e.size + outcomeBytes }
+func (e *leaseEntry) memoryBytes() int64 { return e.resultBytes + outcomeOverheadBytes }
 
-// all returns all entries in grant order.
-func (l *leases) all() []*entry {
-	return slices.SortedFunc(maps.Values(l.held), func(a, b *entry) int { return a.lease.Fence.compare(b.lease.Fence) })
+// inGrantOrder returns all entries in grant order.
+func (l *leaseTable) inGrantOrder() []*leaseEntry {
+	return slices.SortedFunc(maps.Values(l.byFence), func(a, b *leaseEntry) int { return a.lease.Fence.compare(b.lease.Fence) })
 }
 
-// full reports whether unacknowledged outcomes have reached their memory limit. The worker then
+// isOutcomeBufferFull reports whether unacknowledged outcomes have reached their memory limit. The worker then
 // applies backpressure: it starts no lease and sends no credit.
-func (l *leases) full() bool { return l.kept >= maxKept }
+func (l *leaseTable) isOutcomeBufferFull() bool {
+	return l.unackedOutcomeBytes >= maxUnackedOutcomeBytes
+}
 
-// granted queues a new lease. During a drain, it gives the lease back to the coordinator at once.
-func (m *Machine) granted(lease Lease) {
-	if !lease.SlotSharer {
-		m.credit.unspent--
+// handleGrant queues a new lease. During a drain, it gives the lease back to the coordinator at once.
+func (m *Machine) handleGrant(lease Lease) {
+	if !lease.IsSlotSharer {
+		m.flowControl.unspentCredit--
 	}
-	if m.leases.held[lease.Fence] != nil {
+	if m.leases.byFence[lease.Fence] != nil {
 		return // a duplicate grant
 	}
 	lease.Slots = min(max(lease.Slots, 1), m.config.Slots)
-	if lease.SlotSharer {
+	if lease.IsSlotSharer {
 		lease.Slots = 0
 	}
-	e := &entry{lease: lease}
-	m.leases.held[lease.Fence] = e
+	e := &leaseEntry{lease: lease}
+	m.leases.byFence[lease.Fence] = e
 	switch {
-	case m.drain.on:
-		m.giveBack(e)
-	case lease.SlotSharer:
-		m.leases.slotSharers++
-		m.start(e)
+	case m.drain.isActive:
+		m.returnUnstartedLease(e)
+	case lease.IsSlotSharer:
+		m.leases.slotSharerCount++
+		m.startLease(e)
 	default:
 		m.leases.waiting = append(m.leases.waiting, e)
 	}
 }
 
-func (m *Machine) start(e *entry) {
-	e.phase = running
-	e.began = m.now
-	m.leases.running++
-	m.leases.taken += e.lease.Slots
-	m.do(Start{e.lease})
+func (m *Machine) startLease(e *leaseEntry) {
+	e.phase = leaseRunning
+	e.startedAt = m.now
+	m.leases.runningCount++
+	m.leases.slotsInUse += e.lease.Slots
+	m.emitOrder(StartLease{e.lease})
 }
 
-// startWaiting fills free slots in grant order. A lease that needs more slots than are free blocks
+// startWaitingLeases fills free slots in grant order. A lease that needs more slots than are free blocks
 // the leases behind it.
-func (m *Machine) startWaiting() {
+func (m *Machine) startWaitingLeases() {
 	l := &m.leases
-	for len(l.waiting) > 0 && l.taken+l.waiting[0].lease.Slots <= m.config.Slots && !l.full() {
+	for len(l.waiting) > 0 && l.slotsInUse+l.waiting[0].lease.Slots <= m.config.Slots && !l.isOutcomeBufferFull() {
 		e := l.waiting[0]
 		l.waiting[0] = nil
 		l.waiting = l.waiting[1:]
-		m.start(e)
+		m.startLease(e)
 	}
-	m.credit.starved = m.credit.starved || l.taken < m.config.Slots
+	m.flowControl.sawIdleSlot = m.flowControl.sawIdleSlot || l.slotsInUse < m.config.Slots
 }
 
-// finished frees the slots of a lease that has ended, and reports its outcome.
-func (m *Machine) finished(f Finished) {
-	e := m.leases.held[f.Fence]
-	if e == nil || e.phase != running {
+// handleLeaseFinished frees the slots of a lease that has ended, and reports its outcome.
+func (m *Machine) handleLeaseFinished(f LeaseFinished) {
+	e := m.leases.byFence[f.Fence]
+	if e == nil || e.phase != leaseRunning {
 		panic(fmt.Sprintf("session: %+v finished, but is not running", f.Fence))
 	}
-	m.leases.running--
-	m.leases.taken -= e.lease.Slots
-	if e.lease.SlotSharer {
-		m.leases.slotSharers--
+	m.leases.runningCount--
+	m.leases.slotsInUse -= e.lease.Slots
+	if e.lease.IsSlotSharer {
+		m.leases.slotSharerCount--
 	} else {
-		m.credit.ended(m.now.Sub(e.began))
+		m.flowControl.recordLeaseEnd(m.now.Sub(e.startedAt))
 	}
-	m.report(e, f.Result, f.Bytes)
+	m.reportOutcome(e, f.Result, f.ResultBytes)
 }
 
-// giveBack gives a lease that has not started back to the coordinator.
-func (m *Machine) giveBack(e *entry) {
-	m.leases.waiting = slices.DeleteFunc(m.leases.waiting, func(w *entry) bool { return w == e })
-	m.report(e, nil, 0)
+// returnUnstartedLease gives a lease that has not started back to the coordinator.
+func (m *Machine) returnUnstartedLease(e *leaseEntry) {
+	m.leases.waiting = slices.DeleteFunc(m.leases.waiting, func(w *leaseEntry) bool { return w == e })
+	m.reportOutcome(e, nil, 0)
 }
 
-// report keeps an outcome until it is acknowledged. The outcome is sent now if the worker is
+// reportOutcome keeps an outcome until it is acknowledged. The outcome is sent now if the worker is
 // attached, and otherwise after the next attach.
-func (m *Machine) report(e *entry, result any, bytes int64) {
-	e.phase = finished
+func (m *Machine) reportOutcome(e *leaseEntry, result any, bytes int64) {
+	e.phase = leaseFinished
 	e.result = result
-	e.size = bytes
-	m.leases.finished++
-	m.leases.kept += e.bytes()
-	if m.link.phase == attached {
-		m.message.Outcomes = append(m.message.Outcomes, e.outcome())
+	e.resultBytes = bytes
+	m.leases.unackedOutcomeCount++
+	m.leases.unackedOutcomeBytes += e.memoryBytes()
+	if m.link.phase == linkAttached {
+		m.pendingMessage.Outcomes = append(m.pendingMessage.Outcomes, e.outcome())
 	}
 }
 
-// acknowledged forgets an outcome, and discards its output if it was refused.
-func (m *Machine) acknowledged(a Ack) {
-	e := m.leases.held[a.Fence]
-	if e == nil || e.phase != finished {
+// handleOutcomeAck forgets an outcome, and discards its output if it was refused.
+func (m *Machine) handleOutcomeAck(a OutcomeAck) {
+	e := m.leases.byFence[a.Fence]
+	if e == nil || e.phase != leaseFinished {
 		return
 	}
-	m.leases.finished--
-	m.leases.kept -= e.bytes()
-	delete(m.leases.held, a.Fence)
-	if a.Refused {
-		m.do(Discard{e.outcome()})
+	m.leases.unackedOutcomeCount--
+	m.leases.unackedOutcomeBytes -= e.memoryBytes()
+	delete(m.leases.byFence, a.Fence)
+	if a.WasRefused {
+		m.emitOrder(DiscardOutput{e.outcome()})
 	}
 }
 
-// revoked ends a lease. If the lease has already finished, its outcome is kept.
-func (m *Machine) revoked(r Revoke) {
-	e := m.leases.held[r.Fence]
+// handleRevoke ends a lease. If the lease has already finished, its outcome is kept.
+func (m *Machine) handleRevoke(r Revocation) {
+	e := m.leases.byFence[r.Fence]
 	switch {
-	case e == nil || e.phase == finished:
-	case e.phase == waiting:
-		m.giveBack(e)
-	case !r.IfWaiting:
-		m.kill(e, false)
+	case e == nil || e.phase == leaseFinished:
+	case e.phase == leaseWaiting:
+		m.returnUnstartedLease(e)
+	case !r.OnlyIfQueued:
+		m.killLease(e, false)
 	}
 }
 
-func (m *Machine) kill(e *entry, leaving bool) {
-	if !e.killed {
-		e.killed = true
-		m.do(Kill{e.lease.Fence, leaving})
+func (m *Machine) killLease(e *leaseEntry, isDrainTimeout bool) {
+	if !e.wasKilled {
+		e.wasKilled = true
+		m.emitOrder(KillLease{e.lease.Fence, isDrainTimeout})
 	}
 }

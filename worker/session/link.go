@@ -6,253 +6,253 @@ import "time"
 type linkPhase uint8
 
 const (
-	disconnected linkPhase = iota // waits for the backoff to end
-	connecting                    // waits for Opened
-	attaching                     // waits for the answer to the attach
-	attached                      // may send outcomes
+	linkDisconnected linkPhase = iota // waits for the backoff to end
+	linkConnecting                    // waits for Opened
+	linkAttaching                     // waits for the answer to the attach
+	linkAttached                      // may send outcomes
 )
 
-// link is the state of the connection to the coordinator, and of lease renewal.
-type link struct {
-	phase        linkPhase
-	number       Number
-	next         Time // the end of the backoff, or the deadline for attaching
-	tries        int  // consecutive failed links
-	redirected   bool // the last link followed a redirect, without backoff
-	refusedSince Time // the time of the first refusal since the worker was last attached; 0 if none
-	givenUp      bool // the refusal is final
+// linkState is the state of the connection to the coordinator, and of lease renewal.
+type linkState struct {
+	phase               linkPhase
+	sessionNumber       Number
+	phaseDeadline       Time // the end of the backoff, or the deadline for attaching
+	consecutiveFailures int  // consecutive failed links
+	followedRedirect    bool // the last link followed a redirect, without backoff
+	refusedSince        Time // the time of the first refusal since the worker was last attached; 0 if none
+	isRefusalFinal      bool // the refusal is final
 
-	term      uint64        // the term of the last attached session
-	lease     time.Duration // the lease duration; 0 until first attached
-	heard     Time          // when bytes last arrived on this link
-	heardAny  Time          // when bytes last arrived on any connection to the coordinator
-	heartbeat time.Duration
-	nextBeat  Time
-	sequence  uint64 // the sequence number of the last heartbeat
-	answered  uint64 // the sequence number of the last answered heartbeat
-	beats     []beat // the unanswered heartbeats, in order; the attach counts as the first
+	term               uint64        // the term of the last attached session
+	leaseDuration      time.Duration // the lease duration; 0 until first attached
+	lastByteAt         Time          // when bytes last arrived on this link
+	anyConnLastByteAt  Time          // when bytes last arrived on any connection to the coordinator
+	heartbeatInterval  time.Duration
+	nextHeartbeatAt    Time
+	lastSentHeartbeat  uint64              // the sequence number of the last heartbeat
+	lastAckedHeartbeat uint64              // the sequence number of the last answered heartbeat
+	inflightHeartbeats []inflightHeartbeat // the unanswered heartbeats, in order; the attach counts as the first
 }
 
-// beat is a heartbeat in flight.
-type beat struct {
-	sequence uint64
-	sent     Time
-	ended    uint64 // the value of credit.count when the heartbeat was sent
+// inflightHeartbeat is a heartbeat in flight.
+type inflightHeartbeat struct {
+	sequence          uint64
+	sentAt            Time
+	endedLeasesAtSend uint64 // the value of flowControl.endedLeaseCount when the heartbeat was sent
 }
 
-// silentAt returns the time at which the worker drops the link if the coordinator stays silent. Data that arrives
+// silenceDeadline returns the time at which the worker drops the link if the coordinator stays silent. Data that arrives
 // on another connection postpones this time, because that data may be delaying the link's own messages. But the
 // link may be silent for at most three quarters of the lease duration, so that a new link can still renew the
 // leases.
-func (l *link) silentAt() Time {
-	limit := l.lease * 3 / 4
-	return min(l.heardAny.Add(missedHeartbeats*l.heartbeat), l.heard.Add(limit))
+func (l *linkState) silenceDeadline() Time {
+	limit := l.leaseDuration * 3 / 4
+	return min(l.anyConnLastByteAt.Add(maxMissedHeartbeats*l.heartbeatInterval), l.lastByteAt.Add(limit))
 }
 
-// hear records when bytes have arrived. The answer to an attach or a heartbeat may be queued behind these bytes.
-func (l *link) hear(e Heard) {
-	if e.Session != l.number || l.phase < attaching {
+// recordBytesReceived records when bytes have arrived. The answer to an attach or a heartbeat may be queued behind these bytes.
+func (l *linkState) recordBytesReceived(e BytesReceived) {
+	if e.Session != l.sessionNumber || l.phase < linkAttaching {
 		return
 	}
-	l.heard = max(l.heard, e.At)
-	l.heardAny = max(l.heardAny, e.At, e.AnyAt)
-	if l.phase == attaching {
-		l.next = max(l.next, e.At.Add(attachWithin))
+	l.lastByteAt = max(l.lastByteAt, e.SessionLastByteAt)
+	l.anyConnLastByteAt = max(l.anyConnLastByteAt, e.SessionLastByteAt, e.AnyConnLastByteAt)
+	if l.phase == linkAttaching {
+		l.phaseDeadline = max(l.phaseDeadline, e.SessionLastByteAt.Add(attachTimeout))
 	}
 }
 
-func (m *Machine) expireLink() {
+func (m *Machine) enforceLinkDeadlines() {
 	l := &m.link
 	switch {
-	case l.phase == attached && m.now >= l.silentAt():
-		m.lost()
-	case (l.phase == connecting || l.phase == attaching) && m.now >= l.next:
-		m.lost()
+	case l.phase == linkAttached && m.now >= l.silenceDeadline():
+		m.dropLink()
+	case (l.phase == linkConnecting || l.phase == linkAttaching) && m.now >= l.phaseDeadline:
+		m.dropLink()
 	}
-	if l.phase == disconnected && m.now >= l.next {
-		m.connect()
+	if l.phase == linkDisconnected && m.now >= l.phaseDeadline {
+		m.openLink()
 	}
 }
 
-// lost drops the link and schedules a reconnect. The exponential backoff has full jitter, so that
+// dropLink drops the link and schedules a reconnect. The exponential backoff has full jitter, so that
 // workers that lose their coordinator together don't reconnect together.
-func (m *Machine) lost() {
+func (m *Machine) dropLink() {
 	l := &m.link
-	l.phase = disconnected
-	l.beats = l.beats[:0]
-	m.credit.unspent = 0
-	m.message = Message{}
-	longest := min(longestPause, firstPause<<min(l.tries, 16))
-	l.tries++
-	l.next = m.now.Add(time.Duration(scramble(m.seed) % uint64(longest+1)))
+	l.phase = linkDisconnected
+	l.inflightHeartbeats = l.inflightHeartbeats[:0]
+	m.flowControl.unspentCredit = 0
+	m.pendingMessage = Message{}
+	maxBackoff := min(maxReconnectBackoff, minReconnectBackoff<<min(l.consecutiveFailures, 16))
+	l.consecutiveFailures++
+	l.phaseDeadline = m.now.Add(time.Duration(splitMix64(m.randomSeed) % uint64(maxBackoff+1)))
 }
 
-// scramble spreads a seed over all bits (the finalizer of SplitMix64).
-func scramble(x uint64) uint64 {
+// splitMix64 spreads a seed over all bits (the finalizer of SplitMix64).
+func splitMix64(x uint64) uint64 {
 	x += 0x9e3779b97f4a7c15
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
 	x = (x ^ x>>27) * 0x94d049bb133111eb
 	return x ^ x>>31
 }
 
-// broken drops the link. After a redirect, the worker reconnects at once. It doesn't do so twice in a row, because
+// handleLinkBroken drops the link. After a redirect, the worker reconnects at once. It doesn't do so twice in a row, because
 // two coordinators may redirect to each other. The worker gives up after a permanent refusal. It also gives up if
-// temporary refusals last for a lease duration, and at least GiveUpAfter. By then, a dead worker with the same
+// temporary refusals last for a lease duration, and at least RefusalRetryTimeout. By then, a dead worker with the same
 // name would have lost its leases.
-func (m *Machine) broken(e Broken) {
+func (m *Machine) handleLinkBroken(e LinkBroken) {
 	l := &m.link
-	if e.Session != l.number || l.phase == disconnected {
+	if e.Session != l.sessionNumber || l.phase == linkDisconnected {
 		return
 	}
-	m.lost()
-	l.redirected = e.Why == Elsewhere && !l.redirected
+	m.dropLink()
+	l.followedRedirect = e.Reason == BreakRedirected && !l.followedRedirect
 	switch {
-	case l.redirected:
-		m.connect()
-	case e.Why == Refused && l.refusedSince == 0:
+	case l.followedRedirect:
+		m.openLink()
+	case e.Reason == BreakRefusedTemporarily && l.refusedSince == 0:
 		l.refusedSince = m.now
-	case e.Why == Refused:
-		l.givenUp = m.now.Sub(l.refusedSince) >= max(l.lease, GiveUpAfter)
-	case e.Why == RefusedPermanently:
-		l.givenUp = true
+	case e.Reason == BreakRefusedTemporarily:
+		l.isRefusalFinal = m.now.Sub(l.refusedSince) >= max(l.leaseDuration, RefusalRetryTimeout)
+	case e.Reason == BreakRefusedPermanently:
+		l.isRefusalFinal = true
 	}
 }
 
-// led disconnects from the coordinator if a later term has a leader. The deposed coordinator may be too
+// handleLeaderElected disconnects from the coordinator if a later term has a leader. The deposed coordinator may be too
 // unresponsive to send a redirect.
-func (m *Machine) led(term uint64) {
-	if l := &m.link; term > l.term && (l.phase == disconnected || l.phase == attached) {
-		m.lost()
-		m.connect()
+func (m *Machine) handleLeaderElected(term uint64) {
+	if l := &m.link; term > l.term && (l.phase == linkDisconnected || l.phase == linkAttached) {
+		m.dropLink()
+		m.openLink()
 	}
 }
 
-func (m *Machine) connect() {
+func (m *Machine) openLink() {
 	l := &m.link
-	l.phase = connecting
-	l.number++
-	l.next = m.now.Add(attachWithin)
-	m.do(Connect{l.number})
+	l.phase = linkConnecting
+	l.sessionNumber++
+	l.phaseDeadline = m.now.Add(attachTimeout)
+	m.emitOrder(OpenLink{l.sessionNumber})
 }
 
-// opened sends the attach message, which lists the leases that the worker holds.
-func (m *Machine) opened(n Number) {
+// handleLinkOpened sends the attach message, which lists the leases that the worker holds.
+func (m *Machine) handleLinkOpened(n Number) {
 	l := &m.link
-	if n != l.number || l.phase != connecting {
+	if n != l.sessionNumber || l.phase != linkConnecting {
 		return
 	}
-	l.phase = attaching
-	l.beats = append(l.beats, beat{0, m.now, m.credit.count})
-	a := &Attach{Session: n, TimeLeft: m.timeLeft()}
-	for _, e := range m.leases.all() {
-		a.Leases = append(a.Leases, Held{e.lease, e.phase != waiting})
+	l.phase = linkAttaching
+	l.inflightHeartbeats = append(l.inflightHeartbeats, inflightHeartbeat{0, m.now, m.flowControl.endedLeaseCount})
+	a := &AttachRequest{Session: n, RemainingRunTime: m.remainingRunTime()}
+	for _, e := range m.leases.inGrantOrder() {
+		a.Leases = append(a.Leases, HeldLease{e.lease, e.phase != leaseWaiting})
 	}
-	m.message.Attach = a
-	m.message.Drain = m.drain.on
+	m.pendingMessage.Attach = a
+	m.pendingMessage.IsDraining = m.drain.isActive
 }
 
-func (m *Machine) received(e Received) {
+func (m *Machine) handleResponse(e ResponseReceived) {
 	l := &m.link
 	r := &e.Response
-	if e.Session != l.number || l.phase < attaching {
+	if e.Session != l.sessionNumber || l.phase < linkAttaching {
 		return
 	}
-	if r.Attached != nil && l.phase == attaching {
-		m.confirmed(r.Attached)
+	if r.Attached != nil && l.phase == linkAttaching {
+		m.handleAttached(r.Attached)
 	}
-	if l.phase != attached {
+	if l.phase != linkAttached {
 		return
 	}
-	l.heard = m.now
-	l.heardAny = m.now
+	l.lastByteAt = m.now
+	l.anyConnLastByteAt = m.now
 	for _, lease := range r.Grants {
-		m.granted(lease)
+		m.handleGrant(lease)
 	}
 	for _, a := range r.Acks {
-		m.acknowledged(a)
+		m.handleOutcomeAck(a)
 	}
-	for _, v := range r.Revokes {
-		m.revoked(v)
+	for _, revoke := range r.Revocations {
+		m.handleRevoke(revoke)
 	}
-	m.beatAnswered(r.Heartbeat)
-	if r.Drain {
-		m.startDrain(r.DrainWithin)
+	m.handleHeartbeatAck(r.AckedHeartbeat)
+	if r.ShouldDrain {
+		m.startDrain(r.DrainGracePeriod)
 	}
 }
 
-// confirmed begins a session after the coordinator has answered the attach. The leases in Attached.Keep continue,
+// handleAttached begins a session after the coordinator has answered the attach. The leases in AttachResponse.LeasesToKeep continue,
 // and the others end. The worker sends all its outcomes, even for leases that are not kept, because the
 // coordinator may still accept them.
-func (m *Machine) confirmed(a *Attached) {
+func (m *Machine) handleAttached(a *AttachResponse) {
 	l := &m.link
-	if l.lease == 0 {
+	if l.leaseDuration == 0 {
 		m.idleSince = m.now
 	}
-	l.phase = attached
+	l.phase = linkAttached
 	l.term = a.Term
 	l.refusedSince = 0
-	l.redirected = false
-	l.lease = a.Lease
-	l.heartbeat = max(min(a.Heartbeat, a.Lease/3), time.Millisecond)
-	l.nextBeat = m.now.Add(l.heartbeat)
-	keep := make(map[Fence]bool, len(a.Keep))
-	for _, f := range a.Keep {
+	l.followedRedirect = false
+	l.leaseDuration = a.LeaseDuration
+	l.heartbeatInterval = max(min(a.HeartbeatInterval, a.LeaseDuration/3), time.Millisecond)
+	l.nextHeartbeatAt = m.now.Add(l.heartbeatInterval)
+	keep := make(map[Fence]bool, len(a.LeasesToKeep))
+	for _, f := range a.LeasesToKeep {
 		keep[f] = true
 	}
-	for _, e := range m.leases.all() {
-		if e.phase == finished {
-			m.message.Outcomes = append(m.message.Outcomes, e.outcome())
+	for _, e := range m.leases.inGrantOrder() {
+		if e.phase == leaseFinished {
+			m.pendingMessage.Outcomes = append(m.pendingMessage.Outcomes, e.outcome())
 		} else if !keep[e.lease.Fence] {
-			m.revoked(Revoke{Fence: e.lease.Fence})
+			m.handleRevoke(Revocation{Fence: e.lease.Fence})
 		}
 	}
-	if m.drain.on {
-		m.leaveAfterBeat()
+	if m.drain.isActive {
+		m.scheduleDrainHeartbeat()
 	}
 }
 
-// progressWithin is the delay between a Progressed event and the heartbeat that reports the progress. The delay
+// progressHeartbeatDelay is the delay between a Progressed event and the heartbeat that reports the progress. The delay
 // limits the rate of such heartbeats.
-const progressWithin = 50 * time.Millisecond
+const progressHeartbeatDelay = 50 * time.Millisecond
 
-// beat sends a heartbeat when one is due. While short leases run, it sends extra heartbeats to measure the round
+// maybeSendHeartbeat sends a heartbeat when one is due. While short leases run, it sends extra heartbeats to measure the round
 // trip.
-func (m *Machine) beat() {
+func (m *Machine) maybeSendHeartbeat() {
 	l := &m.link
-	c := &m.credit
-	due := m.now >= l.nextBeat
-	if l.phase != attached || !due && (!c.short || len(l.beats) > 0) {
+	c := &m.flowControl
+	isDue := m.now >= l.nextHeartbeatAt
+	if l.phase != linkAttached || !isDue && (!c.sawShortLease || len(l.inflightHeartbeats) > 0) {
 		return
 	}
-	if due {
-		l.nextBeat = m.now.Add(l.heartbeat)
+	if isDue {
+		l.nextHeartbeatAt = m.now.Add(l.heartbeatInterval)
 	}
-	l.sequence++
-	l.beats = append(l.beats, beat{l.sequence, m.now, c.count})
-	c.short = false
-	m.do(SendHeartbeat{l.number, l.sequence, due})
+	l.lastSentHeartbeat++
+	l.inflightHeartbeats = append(l.inflightHeartbeats, inflightHeartbeat{l.lastSentHeartbeat, m.now, c.endedLeaseCount})
+	c.sawShortLease = false
+	m.emitOrder(SendHeartbeat{l.sessionNumber, l.lastSentHeartbeat, isDue})
 }
 
-// beatAnswered handles the answer to all heartbeats up to a sequence number, and measures their round trips.
-func (m *Machine) beatAnswered(sequence uint64) {
+// handleHeartbeatAck handles the answer to all heartbeats up to a sequence number, and measures their round trips.
+func (m *Machine) handleHeartbeatAck(sequence uint64) {
 	l := &m.link
 	n := 0
-	for ; n < len(l.beats) && l.beats[n].sequence <= sequence; n++ {
-		b := l.beats[n]
-		l.answered = b.sequence
-		m.credit.measure(m.now.Sub(b.sent), m.credit.count-b.ended, m.config.Slots)
+	for ; n < len(l.inflightHeartbeats) && l.inflightHeartbeats[n].sequence <= sequence; n++ {
+		b := l.inflightHeartbeats[n]
+		l.lastAckedHeartbeat = b.sequence
+		m.flowControl.updatePrefetchDepth(m.now.Sub(b.sentAt), m.flowControl.endedLeaseCount-b.endedLeasesAtSend, m.config.Slots)
 		if b.sequence > 0 {
-			l.tries = 0
+			l.consecutiveFailures = 0
 		}
 	}
-	l.beats = append(l.beats[:0], l.beats[n:]...)
+	l.inflightHeartbeats = append(l.inflightHeartbeats[:0], l.inflightHeartbeats[n:]...)
 }
 
-// nextOfLink returns the next time at which expireLink or beat has work to do. One of these methods must act at
+// nextLinkDeadline returns the next time at which enforceLinkDeadlines or beat has work to do. One of these methods must act at
 // that time. Otherwise the deadline would never move, and the machine would be woken in a busy loop.
-func (m *Machine) nextOfLink() Time {
-	if l := &m.link; l.phase == attached {
-		return min(l.silentAt(), l.nextBeat)
+func (m *Machine) nextLinkDeadline() Time {
+	if l := &m.link; l.phase == linkAttached {
+		return min(l.silenceDeadline(), l.nextHeartbeatAt)
 	}
-	return m.link.next
+	return m.link.phaseDeadline
 }

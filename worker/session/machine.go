@@ -2,151 +2,151 @@ package session
 
 // Machine is the worker's side of its sessions. It is owned by one goroutine.
 type Machine struct {
-	config Config
-	now    Time
-	seed   uint64
+	config     Config
+	now        Time
+	randomSeed uint64
 
-	leases leases
-	credit credit
-	link   link
-	drain  drain
+	leases      leaseTable
+	flowControl flowControl
+	link        linkState
+	drain       drainState
 
 	// idleSince is when the worker last ran a lease or held an output. If it has done neither, idleSince is the
 	// time of the first attach, or 0.
-	idleSince Time
-	holding   bool // the worker keeps outputs for other workers
+	idleSince       Time
+	hasLocalOutputs bool // the worker keeps outputs for other workers
 
-	message   Message // the message that the current Step sends to the coordinator
-	effects   []Effect
-	announced Time // the time in the last WakeAt
-	woken     bool // the last WakeAt has not fired yet
-	left      bool
+	pendingMessage  Message // the message that the current Step sends to the coordinator
+	pendingOrders   []Order
+	scheduledWakeAt Time // the time in the last ScheduleWake
+	isWakeScheduled bool // the last ScheduleWake has not fired yet
+	hasExited       bool
 }
 
-// New returns a machine. It panics if Config.Check fails.
+// New returns a machine. It panics if Config.Validate fails.
 func New(config Config) *Machine {
-	if err := config.Check(); err != nil {
+	if err := config.Validate(); err != nil {
 		panic("session: " + err.Error())
 	}
-	if config.Drain == 0 {
-		config.Drain = DefaultDrain
+	if config.DrainGracePeriod == 0 {
+		config.DrainGracePeriod = DefaultDrainGracePeriod
 	}
-	m := &Machine{config: config, leases: leases{held: map[Fence]*entry{}}}
-	m.link.number = config.Session
+	m := &Machine{config: config, leases: leaseTable{byFence: map[Fence]*leaseEntry{}}}
+	m.link.sessionNumber = config.SessionNumberBase
 	return m
 }
 
 // Step handles an event at the given time, and returns the effects. The seed supplies all randomness. Time never
 // runs backwards: if the time is earlier than in a previous call, Step uses the later time. The caller may keep
 // the effects; later steps don't modify them.
-func (m *Machine) Step(at Time, seed uint64, e Event) []Effect {
-	if m.left {
+func (m *Machine) Step(at Time, seed uint64, e Event) []Order {
+	if m.hasExited {
 		return nil
 	}
 	m.now = max(m.now, at)
-	m.seed = seed
-	m.message = Message{}
-	m.effects = nil
+	m.randomSeed = seed
+	m.pendingMessage = Message{}
+	m.pendingOrders = nil
 	// Apply Heard before checking for expiry, because it reports bytes that arrived earlier.
-	if e, ok := e.(Heard); ok {
-		m.link.hear(e)
+	if e, ok := e.(BytesReceived); ok {
+		m.link.recordBytesReceived(e)
 	}
 	// Check for expiry before handling the event, so that the event doesn't see an expired lease as live.
-	m.expireLink()
-	m.expireUntil()
-	m.expireDrain()
-	m.noteWork()
-	m.take(e)
-	m.startWaiting()
-	m.expireIdle()
-	m.topUp()
-	m.flush()
-	m.beat()
+	m.enforceLinkDeadlines()
+	m.drainIfExitIsNear()
+	m.enforceDrainDeadline()
+	m.resetIdleTimerIfBusy()
+	m.handleEvent(e)
+	m.startWaitingLeases()
+	m.drainIfIdle()
+	m.topUpCredit()
+	m.flushPendingMessage()
+	m.maybeSendHeartbeat()
 	switch {
-	case m.link.givenUp:
-		m.left = true
-		m.do(GiveUp{})
+	case m.link.isRefusalFinal:
+		m.hasExited = true
+		m.emitOrder(ExitAfterRefusal{})
 	case m.hasDrained():
-		m.left = true
-		m.do(Leave{m.drain.why})
+		m.hasExited = true
+		m.emitOrder(ExitAfterDrain{m.drain.leaveReason})
 	default:
-		m.announce()
+		m.scheduleWake()
 	}
-	return m.effects
+	return m.pendingOrders
 }
 
-func (m *Machine) take(e Event) {
+func (m *Machine) handleEvent(e Event) {
 	switch e := e.(type) {
-	case Opened:
-		m.opened(e.Session)
-	case Broken:
-		m.broken(e)
-	case Led:
-		m.led(e.Term)
-	case Received:
-		m.received(e)
-	case Finished:
-		m.finished(e)
-	case DrainAsked:
-		m.startDrain(e.Within)
-	case Progressed:
-		m.link.nextBeat = min(m.link.nextBeat, m.now.Add(progressWithin))
-	case Holding:
-		m.holding = e.Outputs
+	case LinkOpened:
+		m.handleLinkOpened(e.Session)
+	case LinkBroken:
+		m.handleLinkBroken(e)
+	case LeaderElected:
+		m.handleLeaderElected(e.Term)
+	case ResponseReceived:
+		m.handleResponse(e)
+	case LeaseFinished:
+		m.handleLeaseFinished(e)
+	case DrainRequested:
+		m.startDrain(e.GracePeriod)
+	case ProgressMade:
+		m.link.nextHeartbeatAt = min(m.link.nextHeartbeatAt, m.now.Add(progressHeartbeatDelay))
+	case LocalOutputsChanged:
+		m.hasLocalOutputs = e.HasLocalOutputs
 		m.idleSince = m.now
 	case Ticked:
-		// The timer has fired. If it fired early, announce will repeat the WakeAt.
-		m.woken = false
+		// The timer has fired. If it fired early, announce will repeat the ScheduleWake.
+		m.isWakeScheduled = false
 	}
 }
 
-// Session is the number of the latest link.
-func (m *Machine) Session() Number { return m.link.number }
+// SessionNumber is the number of the latest link.
+func (m *Machine) SessionNumber() Number { return m.link.sessionNumber }
 
-// Attached reports whether a coordinator has answered the latest attach.
-func (m *Machine) Attached() bool { return m.link.phase == attached }
+// IsAttached reports whether a coordinator has answered the latest attach.
+func (m *Machine) IsAttached() bool { return m.link.phase == linkAttached }
 
-// Draining reports whether the worker is about to leave.
-func (m *Machine) Draining() bool { return m.drain.on }
+// IsDraining reports whether the worker is about to leave.
+func (m *Machine) IsDraining() bool { return m.drain.isActive }
 
-// Running is how many leases run.
-func (m *Machine) Running() int { return m.leases.running }
+// RunningLeaseCount is how many leases run.
+func (m *Machine) RunningLeaseCount() int { return m.leases.runningCount }
 
-// Waiting is how many leases wait for a slot.
-func (m *Machine) Waiting() int { return len(m.leases.waiting) }
+// WaitingLeaseCount is how many leases wait for a slot.
+func (m *Machine) WaitingLeaseCount() int { return len(m.leases.waiting) }
 
-// Unacknowledged is how many outcomes wait for an acknowledgement.
-func (m *Machine) Unacknowledged() int { return m.leases.finished }
+// UnackedOutcomeCount is how many outcomes wait for an acknowledgement.
+func (m *Machine) UnackedOutcomeCount() int { return m.leases.unackedOutcomeCount }
 
-// Unspent is how many leases the coordinator may still grant.
-func (m *Machine) Unspent() int { return m.credit.unspent }
+// UnspentCredit is how many leases the coordinator may still grant.
+func (m *Machine) UnspentCredit() int { return m.flowControl.unspentCredit }
 
-func (m *Machine) do(e Effect) {
-	if m.effects == nil {
-		m.effects = make([]Effect, 0, fewEffects)
+func (m *Machine) emitOrder(order Order) {
+	if m.pendingOrders == nil {
+		m.pendingOrders = make([]Order, 0, initialOrderCapacity)
 	}
-	m.effects = append(m.effects, e)
+	m.pendingOrders = append(m.pendingOrders, order)
 }
 
-// fewEffects is the initial capacity of a step's list of effects. It is enough for most steps.
-const fewEffects = 3
+// initialOrderCapacity is the initial capacity of a step's list of effects. It is enough for most steps.
+const initialOrderCapacity = 3
 
-// flush sends this step's message, unless it is empty.
-func (m *Machine) flush() {
-	if next := &m.message; next.Attach != nil || next.Credit > 0 || len(next.Outcomes) > 0 || next.Drain {
-		m.do(Send{m.link.number, *next})
+// flushPendingMessage sends this step's message, unless it is empty.
+func (m *Machine) flushPendingMessage() {
+	if next := &m.pendingMessage; next.Attach != nil || next.Credit > 0 || len(next.Outcomes) > 0 || next.IsDraining {
+		m.emitOrder(SendMessage{m.link.sessionNumber, *next})
 	}
 }
 
-// announce emits a WakeAt if the next deadline has changed.
-func (m *Machine) announce() {
-	next := min(m.nextOfLink(), m.nextOfDrain(), m.nextOfExit())
-	if next == never || m.woken && next == m.announced {
+// scheduleWake emits a ScheduleWake if the next deadline has changed.
+func (m *Machine) scheduleWake() {
+	next := min(m.nextLinkDeadline(), m.nextDrainDeadline(), m.nextExitDeadline())
+	if next == never || m.isWakeScheduled && next == m.scheduledWakeAt {
 		return
 	}
-	m.announced = next
-	m.woken = true
-	m.do(WakeAt{next})
+	m.scheduledWakeAt = next
+	m.isWakeScheduled = true
+	m.emitOrder(ScheduleWake{next})
 }
 
 // never means no deadline.

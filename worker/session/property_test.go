@@ -9,91 +9,91 @@ import (
 	"pgregory.net/rapid"
 )
 
-// world sends random events to a machine, and checks it against a simpler model.
-type world struct {
-	t       *rapid.T
-	m       *Machine
-	slots   int
-	now     Time
-	link    Number // the session number of the last Connect
-	opened  bool
-	up      bool
-	granted uint64
-	unspent int
-	waiting fences
-	running fences
-	unacked fences // finished, and not acknowledged
-	takes   map[Fence]int
-	wake    Time
-	left    bool
+// machineModel sends random events to a machine, and checks it against a simpler model.
+type machineModel struct {
+	t             *rapid.T
+	machine       *Machine
+	slots         int
+	now           Time
+	sessionNumber Number // the session number of the last Connect
+	isLinkOpen    bool
+	isAttached    bool
+	grantCount    uint64
+	unspentCredit int
+	waiting       fenceSet
+	running       fenceSet
+	unacked       fenceSet // finished, and not acknowledged
+	slotsByFence  map[Fence]int
+	wakeAt        Time
+	hasExited     bool
 }
 
-type fences map[Fence]bool
+type fenceSet map[Fence]bool
 
 const testLease, testHeartbeat = 10 * time.Second, time.Second
 
-func newWorld(t *rapid.T) *world {
-	w := &world{
-		t: t, slots: rapid.IntRange(1, 4).Draw(t, "slots"), wake: never,
-		waiting: fences{}, running: fences{}, unacked: fences{}, takes: map[Fence]int{},
+func newMachineModel(t *rapid.T) *machineModel {
+	w := &machineModel{
+		t: t, slots: rapid.IntRange(1, 4).Draw(t, "slots"), wakeAt: never,
+		waiting: fenceSet{}, running: fenceSet{}, unacked: fenceSet{}, slotsByFence: map[Fence]int{},
 	}
-	w.m = New(Config{Slots: w.slots})
+	w.machine = New(Config{Slots: w.slots})
 	w.step(Ticked{})
 	return w
 }
 
-func (w *world) step(e Event) {
-	for _, effect := range w.m.Step(w.now, uint64(w.now), e) {
-		w.see(effect)
+func (w *machineModel) step(e Event) {
+	for _, order := range w.machine.Step(w.now, uint64(w.now), e) {
+		w.applyOrder(order)
 	}
-	w.up = w.up && w.m.Attached()
-	w.check()
+	w.isAttached = w.isAttached && w.machine.IsAttached()
+	w.checkInvariants()
 }
 
-// see applies an effect to the model, and checks that the effect was expected.
-func (w *world) see(e Effect) {
+// applyOrder applies an effect to the model, and checks that the effect was expected.
+func (w *machineModel) applyOrder(e Order) {
 	switch e := e.(type) {
-	case Connect:
-		if e.Session <= w.link {
-			w.t.Fatalf("session %d follows %d", e.Session, w.link)
+	case OpenLink:
+		if e.Session <= w.sessionNumber {
+			w.t.Fatalf("session %d follows %d", e.Session, w.sessionNumber)
 		}
-		w.link, w.opened, w.up, w.unspent = e.Session, false, false, 0
-	case Send:
-		w.sent(e)
+		w.sessionNumber, w.isLinkOpen, w.isAttached, w.unspentCredit = e.Session, false, false, 0
+	case SendMessage:
+		w.checkSentMessage(e)
 	case SendHeartbeat:
-		if !w.up || e.Session != w.link {
+		if !w.isAttached || e.Session != w.sessionNumber {
 			w.t.Fatalf("heartbeat on a link that is not attached: %+v", e)
 		}
-	case Start:
+	case StartLease:
 		f := e.Lease.Fence
 		if !w.waiting[f] {
 			w.t.Fatalf("started %v, which does not wait", f)
 		}
 		delete(w.waiting, f)
 		w.running[f] = true
-	case Kill:
+	case KillLease:
 		if !w.running[e.Fence] {
 			w.t.Fatalf("killed %v, which does not run", e.Fence)
 		}
-	case WakeAt:
-		w.wake = e.At
-	case Leave:
-		w.left = true
-		if held := len(w.running) + len(w.unacked); held > 0 && w.now < w.m.drain.deadline {
+	case ScheduleWake:
+		w.wakeAt = e.At
+	case ExitAfterDrain:
+		w.hasExited = true
+		if held := len(w.running) + len(w.unacked); held > 0 && w.now < w.machine.drain.deadline {
 			w.t.Fatalf("left with %d leases that run or were not acknowledged", held)
 		}
 	}
 }
 
-func (w *world) sent(e Send) {
+func (w *machineModel) checkSentMessage(e SendMessage) {
 	attach := e.Message.Attach
 	early := attach == nil && (e.Message.Credit > 0 || len(e.Message.Outcomes) > 0)
-	if e.Session != w.link || !w.opened || !w.up && early {
+	if e.Session != w.sessionNumber || !w.isLinkOpen || !w.isAttached && early {
 		w.t.Fatalf("sent to a link that does not listen: %+v", e)
 	}
-	w.unspent += e.Message.Credit
+	w.unspentCredit += e.Message.Credit
 	if attach != nil {
-		w.inventoried(attach)
+		w.checkHeldLeases(attach)
 	}
 	for _, o := range e.Message.Outcomes {
 		f := o.Lease.Fence
@@ -107,16 +107,16 @@ func (w *world) sent(e Send) {
 	}
 }
 
-// inventoried checks that an attach lists all leases that the worker holds.
-func (w *world) inventoried(a *Attach) {
+// checkHeldLeases checks that an attach lists all leases that the worker holds.
+func (w *machineModel) checkHeldLeases(a *AttachRequest) {
 	started := 0
 	for _, h := range a.Leases {
 		f := h.Lease.Fence
 		// During a drain, a waiting lease may be listed as started, because the worker has given it back.
-		if !h.Started && !w.waiting[f] || h.Started && w.waiting[f] && !w.m.drain.on {
-			w.t.Fatalf("%v is listed as started: %v", f, h.Started)
+		if !h.HasStarted && !w.waiting[f] || h.HasStarted && w.waiting[f] && !w.machine.drain.isActive {
+			w.t.Fatalf("%v is listed as started: %v", f, h.HasStarted)
 		}
-		if h.Started {
+		if h.HasStarted {
 			started++
 		}
 	}
@@ -125,50 +125,50 @@ func (w *world) inventoried(a *Attach) {
 	}
 }
 
-// check verifies the invariants that must hold after each step.
-func (w *world) check() {
+// checkInvariants verifies the invariants that must hold after each step.
+func (w *machineModel) checkInvariants() {
 	taken := 0
 	for f := range w.running {
-		taken += w.takes[f]
+		taken += w.slotsByFence[f]
 	}
 	if taken > w.slots {
 		w.t.Fatalf("%v run in %d slots", w.running, w.slots)
 	}
-	if w.left {
+	if w.hasExited {
 		return
 	}
-	if len(w.running) == 0 && w.m.Waiting() > 0 {
-		w.t.Fatalf("%d leases wait for nothing", w.m.Waiting())
+	if len(w.running) == 0 && w.machine.WaitingLeaseCount() > 0 {
+		w.t.Fatalf("%d leases wait for nothing", w.machine.WaitingLeaseCount())
 	}
-	if w.wake <= w.now {
+	if w.wakeAt <= w.now {
 		w.t.Fatalf("woken at %d, it is not to be woken again", w.now)
 	}
-	if got := w.m.Running(); got != len(w.running) {
+	if got := w.machine.RunningLeaseCount(); got != len(w.running) {
 		w.t.Fatalf("%d leases run, the machine says %d", len(w.running), got)
 	}
-	if w.up && w.m.Unspent() != w.unspent {
-		w.t.Fatalf("%d leases may be granted, the machine says %d", w.unspent, w.m.Unspent())
+	if w.isAttached && w.machine.UnspentCredit() != w.unspentCredit {
+		w.t.Fatalf("%d leases may be granted, the machine says %d", w.unspentCredit, w.machine.UnspentCredit())
 	}
-	if w.up && !w.m.drain.on && w.unspent+len(w.running)+w.m.Waiting() < w.slots {
-		w.t.Fatalf("%d leases run and %d may be granted: a slot starves", len(w.running), w.unspent)
-	}
-}
-
-func (w *world) hear(r Response) {
-	if w.up {
-		w.step(Received{w.link, r})
+	if w.isAttached && !w.machine.drain.isActive && w.unspentCredit+len(w.running)+w.machine.WaitingLeaseCount() < w.slots {
+		w.t.Fatalf("%d leases run and %d may be granted: a slot starves", len(w.running), w.unspentCredit)
 	}
 }
 
-// pick chooses one of the fences, in a reproducible way.
-func (w *world) pick(of fences) (Fence, bool) {
+func (w *machineModel) deliverResponse(r Response) {
+	if w.isAttached {
+		w.step(ResponseReceived{w.sessionNumber, r})
+	}
+}
+
+// pickFence chooses one of the fences, in a reproducible way.
+func (w *machineModel) pickFence(of fenceSet) (Fence, bool) {
 	if len(of) == 0 {
 		return Fence{}, false
 	}
 	return rapid.SampledFrom(slices.SortedFunc(maps.Keys(of), Fence.compare)).Draw(w.t, "which"), true
 }
 
-func (w *world) actions() map[string]func(*rapid.T) {
+func (w *machineModel) actions() map[string]func(*rapid.T) {
 	// seldom is true for the middle value of the range. An end value would not be rare, because rapid often draws
 	// the ends.
 	seldom := func(t *rapid.T, one int) bool { return rapid.IntRange(0, one).Draw(t, "now") == one/2 }
@@ -177,91 +177,91 @@ func (w *world) actions() map[string]func(*rapid.T) {
 			w.now = w.now.Add(time.Duration(rapid.IntRange(1, 2000).Draw(t, "ms")) * time.Millisecond)
 			w.step(Ticked{})
 		},
-		"open": func(*rapid.T) { w.open() },
+		"open": func(*rapid.T) { w.openLink() },
 		"attach": func(t *rapid.T) {
-			w.open()
+			w.openLink()
 			w.attach(rapid.Bool().Draw(t, "keep"))
 		},
 		"break": func(t *rapid.T) {
 			if seldom(t, 9) {
-				w.up = false
-				w.step(Broken{w.link, Break(rapid.IntRange(0, int(Refused)).Draw(t, "why"))})
-				w.left = w.left || w.m.left
+				w.isAttached = false
+				w.step(LinkBroken{w.sessionNumber, BreakReason(rapid.IntRange(0, int(BreakRefusedTemporarily)).Draw(t, "why"))})
+				w.hasExited = w.hasExited || w.machine.hasExited
 			}
 		},
 		"led": func(t *rapid.T) {
 			if seldom(t, 9) {
-				w.step(Led{uint64(rapid.IntRange(1, 9).Draw(t, "term"))})
+				w.step(LeaderElected{uint64(rapid.IntRange(1, 9).Draw(t, "term"))})
 			}
 		},
 		"grant": func(t *rapid.T) { w.grant(rapid.IntRange(1, 6).Draw(t, "slots")) },
 		"finish": func(*rapid.T) {
-			if f, ok := w.pick(w.running); ok {
+			if f, ok := w.pickFence(w.running); ok {
 				delete(w.running, f)
 				w.unacked[f] = true
-				w.step(Finished{Fence: f, Result: true})
+				w.step(LeaseFinished{Fence: f, Result: true})
 			}
 		},
 		"ack": func(t *rapid.T) {
-			if f, ok := w.pick(w.unacked); ok && w.up {
+			if f, ok := w.pickFence(w.unacked); ok && w.isAttached {
 				delete(w.unacked, f)
-				w.hear(Response{Acks: []Ack{{f, rapid.Bool().Draw(t, "refused")}}})
+				w.deliverResponse(Response{Acks: []OutcomeAck{{f, rapid.Bool().Draw(t, "refused")}}})
 			}
 		},
 		"revoke": func(t *rapid.T) {
-			if f, ok := w.pick(w.waiting); ok {
-				w.hear(Response{Revokes: []Revoke{{f, rapid.Bool().Draw(t, "if waiting")}}})
+			if f, ok := w.pickFence(w.waiting); ok {
+				w.deliverResponse(Response{Revocations: []Revocation{{f, rapid.Bool().Draw(t, "if waiting")}}})
 			}
 		},
-		"heard": func(*rapid.T) { w.hear(Response{Heartbeat: w.m.link.sequence}) },
+		"heard": func(*rapid.T) { w.deliverResponse(Response{AckedHeartbeat: w.machine.link.lastSentHeartbeat}) },
 		"drain": func(t *rapid.T) {
 			if seldom(t, 99) {
-				w.step(DrainAsked{})
+				w.step(DrainRequested{})
 			}
 		},
 	}
 }
 
-func (w *world) open() {
-	if w.m.link.phase == connecting {
-		w.opened = true
-		w.step(Opened{w.link})
+func (w *machineModel) openLink() {
+	if w.machine.link.phase == linkConnecting {
+		w.isLinkOpen = true
+		w.step(LinkOpened{w.sessionNumber})
 	}
 }
 
 // attach answers the machine's attach. If keep is true, all leases that the machine has listed may continue.
 // Otherwise none may.
-func (w *world) attach(keep bool) {
-	if w.m.link.phase != attaching {
+func (w *machineModel) attach(keep bool) {
+	if w.machine.link.phase != linkAttaching {
 		return
 	}
-	a := &Attached{Term: w.m.link.term + 1, Lease: testLease, Heartbeat: testHeartbeat}
+	a := &AttachResponse{Term: w.machine.link.term + 1, LeaseDuration: testLease, HeartbeatInterval: testHeartbeat}
 	if keep {
-		a.Keep = slices.AppendSeq(slices.Collect(maps.Keys(w.waiting)), maps.Keys(w.running))
+		a.LeasesToKeep = slices.AppendSeq(slices.Collect(maps.Keys(w.waiting)), maps.Keys(w.running))
 	}
-	w.up = true
-	w.step(Received{w.link, Response{Attached: a}})
+	w.isAttached = true
+	w.step(ResponseReceived{w.sessionNumber, Response{Attached: a}})
 }
 
-func (w *world) grant(slots int) {
-	if !w.up || w.unspent == 0 {
+func (w *machineModel) grant(slots int) {
+	if !w.isAttached || w.unspentCredit == 0 {
 		return
 	}
-	w.granted++
-	f := Fence{Term: w.m.link.term, Lease: w.granted}
-	w.unspent--
-	w.waiting[f], w.takes[f] = true, min(slots, w.slots)
-	w.hear(Response{Grants: []Lease{{Fence: f, Slots: slots}}})
+	w.grantCount++
+	f := Fence{Term: w.machine.link.term, LeaseNumber: w.grantCount}
+	w.unspentCredit--
+	w.waiting[f], w.slotsByFence[f] = true, min(slots, w.slots)
+	w.deliverResponse(Response{Grants: []Lease{{Fence: f, Slots: slots}}})
 }
 
-// TestRandomLives checks a machine against the model, for random sequences of events.
-func TestRandomLives(t *testing.T) {
+// TestMachine_MatchesModelForRandomEvents checks a machine against the model, for random sequences of events.
+func TestMachine_MatchesModelForRandomEvents(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		w := newWorld(t)
+		w := newMachineModel(t)
 		actions := w.actions()
 		for name, act := range actions {
 			actions[name] = func(t *rapid.T) {
-				if w.left {
+				if w.hasExited {
 					return
 				}
 				w.t = t
@@ -272,42 +272,42 @@ func TestRandomLives(t *testing.T) {
 	})
 }
 
-// TestDrainEnds checks that a drain ends in time, whatever the worker holds.
-func TestDrainEnds(t *testing.T) {
+// TestMachine_DrainEndsByDeadline checks that a drain ends in time, whatever the worker holds.
+func TestMachine_DrainEndsByDeadline(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		w := newWorld(t)
+		w := newMachineModel(t)
 		actions := w.actions()
 		for range rapid.IntRange(0, 30).Draw(t, "steps") {
 			name := rapid.SampledFrom([]string{"pass", "open", "attach", "grant", "finish", "ack", "heard"}).Draw(t, "action")
 			actions[name](t)
 		}
-		w.step(DrainAsked{Within: 5 * time.Second})
-		if !w.left {
-			w.now = w.now.Add(5*time.Second + LeaveAfter)
+		w.step(DrainRequested{GracePeriod: 5 * time.Second})
+		if !w.hasExited {
+			w.now = w.now.Add(5*time.Second + PostDrainTimeout)
 			w.step(Ticked{})
 		}
-		if !w.left {
+		if !w.hasExited {
 			t.Fatalf("the worker has not left")
 		}
 	})
 }
 
-// TestNothingIsReportedPastTheDeadline checks that once its leases have expired, a machine sends no report until
+// TestMachine_SendsNothingAfterLeasesExpire checks that once its leases have expired, a machine sends no report until
 // it has attached again.
-func TestNothingIsReportedPastTheDeadline(t *testing.T) {
+func TestMachine_SendsNothingAfterLeasesExpire(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		m := attachedMachine(1)
-		f := Fence{Term: 1, Lease: 1}
-		m.Step(0, 1, Received{1, Response{Grants: []Lease{{Fence: f}}}})
+		m := newAttachedMachine(1)
+		f := Fence{Term: 1, LeaseNumber: 1}
+		m.Step(0, 1, ResponseReceived{1, Response{Grants: []Lease{{Fence: f}}}})
 		sent := rapid.IntRange(0, 3).Draw(t, "renewals")
 		for n := range sent {
 			at := Time(n+1) * Time(time.Second)
 			m.Step(at, 1, Ticked{})
-			m.Step(at, 1, Received{1, Response{Heartbeat: uint64(n + 1)}})
+			m.Step(at, 1, ResponseReceived{1, Response{AckedHeartbeat: uint64(n + 1)}})
 		}
 		late := Time(sent)*Time(time.Second) + Time(testLease) + Time(rapid.IntRange(0, 1e9).Draw(t, "late"))
-		for _, e := range m.Step(late, 1, Finished{Fence: f, Result: true}) {
-			if s, ok := e.(Send); ok {
+		for _, e := range m.Step(late, 1, LeaseFinished{Fence: f, Result: true}) {
+			if s, ok := e.(SendMessage); ok {
 				t.Fatalf("said %+v", s)
 			}
 		}

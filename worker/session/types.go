@@ -24,17 +24,17 @@ type Number uint64
 
 // Fence identifies a lease uniquely across all logs and terms.
 type Fence struct {
-	// Log is the ID of the granting coordinator's log.
-	Log uint64
+	// LogID is the ID of the granting coordinator's log.
+	LogID uint64
 	// Term is the leader's term.
 	Term uint64
-	// Lease is the lease's number in the term.
-	Lease uint64
+	// LeaseNumber is the lease's number in the term.
+	LeaseNumber uint64
 }
 
 // compare sorts the leases of one log in grant order.
 func (f Fence) compare(g Fence) int {
-	return cmp.Or(cmp.Compare(f.Log, g.Log), cmp.Compare(f.Term, g.Term), cmp.Compare(f.Lease, g.Lease))
+	return cmp.Or(cmp.Compare(f.LogID, g.LogID), cmp.Compare(f.Term, g.Term), cmp.Compare(f.LeaseNumber, g.LeaseNumber))
 }
 
 // Lease is the right to run one attempt of one batch.
@@ -42,13 +42,13 @@ type Lease struct {
 	Fence Fence
 	// Slots is the number of slots that the lease uses, from 1 to Config.Slots.
 	Slots int
-	// SlotSharer means that the lease shares another lease's process. It uses no slot and no credit, and starts at
+	// IsSlotSharer means that the lease shares another lease's process. It uses no slot and no credit, and starts at
 	// once. Slots is then 0.
-	SlotSharer bool
-	// Stream means that the lease belongs to a stream.
-	Stream bool
-	// Work describes the batch. Only the shell reads it.
-	Work any
+	IsSlotSharer bool
+	// IsStream means that the lease belongs to a stream.
+	IsStream bool
+	// Payload describes the batch. Only the shell reads it.
+	Payload any
 }
 
 // Outcome is the report of a lease that has ended.
@@ -57,77 +57,77 @@ type Outcome struct {
 	// Result is the report from the event Finished. Only the caller of Step reads it. It is nil for a lease that
 	// was given back before it started.
 	Result any
-	// Bytes is the size of Result in memory.
-	Bytes int64
+	// ResultBytes is the size of Result in memory.
+	ResultBytes int64
 }
 
-// Held describes a lease that the worker holds when it attaches.
-type Held struct {
+// HeldLease describes a lease that the worker holds when it attaches.
+type HeldLease struct {
 	Lease Lease
-	// Started is true for a running or finished lease, and false for one that waits for a slot.
-	Started bool
+	// HasStarted is true for a running or finished lease, and false for one that waits for a slot.
+	HasStarted bool
 }
 
-// Attach begins a session, and lists the leases that the worker holds. The worker sends its unacknowledged
+// AttachRequest begins a session, and lists the leases that the worker holds. The worker sends its unacknowledged
 // outcomes only after the coordinator has answered.
-type Attach struct {
+type AttachRequest struct {
 	Session Number
-	Leases  []Held
-	// TimeLeft is how long leases may still run; 0 means no limit.
-	TimeLeft time.Duration
+	Leases  []HeldLease
+	// RemainingRunTime is how long leases may still run; 0 means no limit.
+	RemainingRunTime time.Duration
 }
 
 // Message is a message to the coordinator. Its fields are independent.
 type Message struct {
 	// Attach is set in the first message of a session, and only there.
-	Attach *Attach
+	Attach *AttachRequest
 	// Credit is the number of additional leases that the coordinator may grant.
 	Credit int
-	// Ahead limits prefetching: the coordinator may grant a lease in advance only if it expects the lease to take
+	// MaxPrefetchDuration limits prefetching: the coordinator may grant a lease in advance only if it expects the lease to take
 	// at most this long. With 0, no lease is prefetched. Ahead is set together with Credit.
-	Ahead time.Duration
+	MaxPrefetchDuration time.Duration
 	// Outcomes are the outcomes not yet sent in this session.
 	Outcomes []Outcome
-	// Drain announces that the worker is draining.
-	Drain bool
+	// IsDraining announces that the worker is draining.
+	IsDraining bool
 }
 
-// Attached answers an attach.
-type Attached struct {
+// AttachResponse answers an attach.
+type AttachResponse struct {
 	// Term is the leader's term.
 	Term uint64
-	// Lease is the lease duration.
-	Lease time.Duration
-	// Heartbeat is the heartbeat interval.
-	Heartbeat time.Duration
-	// Keep lists the leases from the Attach message that may continue. All others must stop.
-	Keep []Fence
+	// LeaseDuration is the lease duration.
+	LeaseDuration time.Duration
+	// HeartbeatInterval is the heartbeat interval.
+	HeartbeatInterval time.Duration
+	// LeasesToKeep lists the leases from the Attach message that may continue. All others must stop.
+	LeasesToKeep []Fence
 }
 
-// Ack answers an outcome.
-type Ack struct {
+// OutcomeAck answers an outcome.
+type OutcomeAck struct {
 	Fence Fence
-	// Refused means that the coordinator ignored the outcome.
-	Refused bool
+	// WasRefused means that the coordinator ignored the outcome.
+	WasRefused bool
 }
 
-// Revoke takes a lease back.
-type Revoke struct {
+// Revocation takes a lease back.
+type Revocation struct {
 	Fence Fence
-	// IfWaiting revokes the lease only if it has not started.
-	IfWaiting bool
+	// OnlyIfQueued revokes the lease only if it has not started.
+	OnlyIfQueued bool
 }
 
 // Response is a message from the coordinator. Its fields are independent, and are handled in order.
 type Response struct {
-	Attached *Attached
-	Grants   []Lease
-	Acks     []Ack
-	Revokes  []Revoke
-	// Heartbeat is the sequence number of the last heartbeat received; 0 for none.
-	Heartbeat uint64
-	Drain     bool
-	// DrainWithin, set with Drain, is the grace period for running leases; 0 means Config.Drain, and the largest
+	Attached    *AttachResponse
+	Grants      []Lease
+	Acks        []OutcomeAck
+	Revocations []Revocation
+	// AckedHeartbeat is the sequence number of the last heartbeat received; 0 for none.
+	AckedHeartbeat uint64
+	ShouldDrain    bool
+	// DrainGracePeriod, set with Drain, is the grace period for running leases; 0 means Config.DrainGracePeriod, and the largest
 	// duration means no deadline.
-	DrainWithin time.Duration
+	DrainGracePeriod time.Duration
 }

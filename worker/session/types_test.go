@@ -6,32 +6,32 @@ import (
 	"time"
 )
 
-// TestCheckTellsAll checks that Check reports all errors together, so that an operator has to correct a
+// TestConfig_ValidateReportsAllErrors checks that Check reports all errors together, so that an operator has to correct a
 // configuration only once.
-func TestCheckTellsAll(t *testing.T) {
-	err := Config{Slots: 0, Drain: -1}.Check()
+func TestConfig_ValidateReportsAllErrors(t *testing.T) {
+	err := Config{Slots: 0, DrainGracePeriod: -1}.Validate()
 	for _, part := range []string{"slots", "drain"} {
 		if err == nil || !strings.Contains(err.Error(), part) {
 			t.Errorf("the faults %q do not tell of %s", err, part)
 		}
 	}
-	if err := (Config{Slots: 1}).Check(); err != nil {
+	if err := (Config{Slots: 1}).Validate(); err != nil {
 		t.Error(err)
 	}
 }
 
-// TestStrangeFinishedPanics checks that the machine panics if the shell reports the end of a lease that isn't
+// TestMachine_PanicsIfUnknownLeaseFinishes checks that the machine panics if the shell reports the end of a lease that isn't
 // running.
-func TestStrangeFinishedPanics(t *testing.T) {
+func TestMachine_PanicsIfUnknownLeaseFinishes(t *testing.T) {
 	defer func() {
 		if recover() == nil {
 			t.Error("it went on")
 		}
 	}()
-	attachedMachine(1).Step(0, 1, Finished{})
+	newAttachedMachine(1).Step(0, 1, LeaseFinished{})
 }
 
-func TestALongTimeDoesNotOverflow(t *testing.T) {
+func TestTime_AddSaturates(t *testing.T) {
 	if got := Time(1 << 61).Add(99999 * 24 * time.Hour); got != never {
 		t.Errorf("the deadline is %d", got)
 	}

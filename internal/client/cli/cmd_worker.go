@@ -103,7 +103,7 @@ func (a *app) workerCommand() *cobra.Command {
 // After the flags are parsed, call workerConfig to fill in the remaining fields.
 func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	c := &server.Config{
-		DrainWithin: session.DefaultDrain, TempBytes: agent.DefaultTempBytes,
+		DrainWithin: session.DefaultDrainGracePeriod, TempBytes: agent.DefaultTempBytes,
 	}
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false

@@ -74,25 +74,25 @@ func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) err
 		}
 		stop()
 	}()
-	var arrivals agent.Arrivals
+	var arrivals agent.ActivityTracker
 	dial := func(string) (agent.Conn, error) {
-		return arrivals.NewClient("passthrough:///origin", insecure.NewCredentials(), grpc.WithContextDialer(c.Tunnel),
+		return arrivals.NewClient("passthrough:///origin", insecure.NewCredentials(), grpc.WithContextDialer(c.DialTunnel),
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes)))
 	}
 	err = runner.RunHost(ctx, agent.Config{
-		Name:        c.Name,
-		Host:        c.Name,
-		Slots:       c.Slots,
-		MemoryBytes: c.MemoryBytes,
-		TempDir:     c.TempDir,
-		TempBytes:   c.TempBytes,
-		GPUs:        gpus,
-		Dial:        dial,
-		Version:     c.Version,
-		Functions:   c.Functions,
-		Supervisor:  c.Supervisor,
-		Logger:      c.Logger,
-		Exchange:    shuffle.Network{Listen: c.ExchangeAddress()},
+		Name:           c.Name,
+		Host:           c.Name,
+		Slots:          c.Slots,
+		MemoryBytes:    c.MemoryBytes,
+		TempDir:        c.TempDir,
+		TempBytes:      c.TempBytes,
+		GPUs:           gpus,
+		Dial:           dial,
+		Version:        c.Version,
+		Functions:      c.Functions,
+		Supervisor:     c.Supervisor,
+		Logger:         c.Logger,
+		ShuffleNetwork: shuffle.Network{Listen: c.ExchangeAddress()},
 	})
 	// The worker was stopped. Return an error, so that the user's machine reassigns the worker's batches at once.
 	if ctx.Err() != nil {

@@ -72,7 +72,7 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 	c = &r.Config
 	files := tunnel.files
 	if !c.Tunneled {
-		if files, err = c.Ports.Files(); err != nil {
+		if files, err = c.GossipPorts.Files(); err != nil {
 			return failed(err)
 		}
 	}
@@ -145,7 +145,7 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	if c.Tunneled {
 		err = joinTunnel(&c, child.Files[0])
 	} else {
-		c.Ports, err = gossip.Inherit(child.Files)
+		c.GossipPorts, err = gossip.Inherit(child.Files)
 	}
 	if err != nil {
 		return failed(err)
@@ -157,10 +157,10 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 		change()
 		_ = child.Started(s) // can't fail: these settings were encoded before
 	}
-	c.HomeChanged = func(home server.Home) { saveForNextChild(func() { s.Worker.Home = home }) }
+	c.OnHomeChanged = func(home server.HomeCluster) { saveForNextChild(func() { s.Worker.Home = home }) }
 	// Save renewed keys for the next child. It may be unable to get new keys, because the token may have expired
 	// by then.
-	c.KeysRenewed = func(keys identity.Content) { saveForNextChild(func() { s.Worker.Keys = keys }) }
+	c.OnKeysRenewed = func(keys identity.Content) { saveForNextChild(func() { s.Worker.Keys = keys }) }
 	limitWorkerMemory(c.MemoryBytes)
 	if c.Tunneled && c.Labels[hostLabel] != "" {
 		return a.runHost(ctx, c, s)
@@ -187,7 +187,7 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	running, stop := context.WithCancelCause(a.stopNow)
 	defer stop(nil)
 	go func() {
-		if err := watched.Run(running, w.Reloader(), totals.metrics(c, w)...); err != nil && running.Err() == nil {
+		if err := watched.Run(running, w.CertReloader(), totals.metrics(c, w)...); err != nil && running.Err() == nil {
 			c.Logger.Error("metrics or profiles are no longer served", "error", err)
 		}
 	}()

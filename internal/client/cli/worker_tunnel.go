@@ -54,6 +54,6 @@ func (a *app) openTunnel(ctx context.Context, c *server.Config) (context.Context
 // joinTunnel makes a worker's child use its supervisor's tunnel.
 func joinTunnel(c *server.Config, socket *os.File) (err error) {
 	command.SetGrace(ssh.ProgramGrace)
-	c.Tunnel, err = ssh.Dialer(socket)
+	c.DialTunnel, err = ssh.Dialer(socket)
 	return err
 }

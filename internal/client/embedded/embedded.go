@@ -121,7 +121,7 @@ type Config struct {
 	// Adjust changes the configuration of the worker. Only tests and package millracetest set it.
 	Adjust func(*agent.Config)
 	// Environment selects the default variables of programs and Python functions.
-	Environment agent.Environment
+	Environment agent.EnvironmentMode
 	// Version is the version of the binary.
 	Version string
 	// Logger receives the logs of the coordinator and the worker.
@@ -324,18 +324,18 @@ func (c *Cluster) join(config Config) error {
 		return nil
 	}
 	workerConfig := agent.Config{
-		SingleUser: !config.Logged || config.Outlives, Resumable: config.Resumable, AllowCommands: command.Allowed{command.Any},
-		Name: workerName, Hosts: config.Hosts, Slots: config.Slots, GPUs: config.GPUs, Cores: config.Cores,
+		IsSingleUser: !config.Logged || config.Outlives, IsResumable: config.Resumable, AllowCommands: command.Allowed{command.Any},
+		Name: workerName, SSHHostCount: config.Hosts, Slots: config.Slots, GPUs: config.GPUs, Cores: config.Cores,
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
-		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
-		Console: config.Console, ProgramOutput: config.ProgramOutput,
-		ReadsEdited: config.ReadsEdited, OwnFolders: config.OwnFolders, Environment: config.Environment,
+		PrewarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
+		Console: config.Console, OnProgramOutput: config.ProgramOutput,
+		AcceptsEditedFiles: config.ReadsEdited, OwnStoreFolders: config.OwnFolders, Environment: config.Environment,
 		Dial: func(string) (agent.Conn, error) { return c.dial() }, Logger: config.Logger,
 		// Avoid the worker's default, which would treat Close as an interruption.
-		Interrupted: cmp.Or(config.Interrupted, make(<-chan struct{})), UncleanExit: config.UncleanExit,
+		Interrupted: cmp.Or(config.Interrupted, make(<-chan struct{})), OnUncleanExit: config.UncleanExit,
 	}
 	if config.Outlives {
-		workerConfig.KeepsFiles = c.keepsFiles
+		workerConfig.KeepsUncommittedFiles = c.keepsFiles
 	}
 	if config.Adjust != nil {
 		config.Adjust(&workerConfig)

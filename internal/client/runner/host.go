@@ -45,7 +45,7 @@ func RunHost(ctx context.Context, config agent.Config) error {
 		if err := enterWorkDir(ctx, client); err != nil {
 			return fmt.Errorf("copy the program's files: %w", err)
 		}
-		config.Exchange, err = hostExchange(config.Exchange.Listen, client.Setup.GetKeys())
+		config.ShuffleNetwork, err = hostExchange(config.ShuffleNetwork.Listen, client.Setup.GetKeys())
 		if err != nil {
 			return err
 		}
@@ -95,13 +95,13 @@ func hostConfig(ctx context.Context, c agent.Config, client *origin.Client) agen
 	local := Local{Slots: c.Slots, AddSlots: setup.GetAddSlots(), GPUs: c.GPUs}
 	slots, _ := slotsForConcurrency(spec, local)
 	c.Slots, c.Cores = max(slots, slotsForNeeds(spec, local)), c.Slots
-	c.SingleUser = true
+	c.IsSingleUser = true
 	c.AllowCommands = command.Allowed{command.Any}
-	c.Roots = roots.OfHost(client)
+	c.DataRoots = roots.OfHost(client)
 	c.Labels = spec.GetLabels()
-	c.ReadsEdited = setup.GetReadsEdited()
-	c.UncleanExit = func(err error) { client.Note(ctx, err.Error()) }
-	c.ProgramOutput = func(entry *pb.LogEntry) { client.Output(ctx, entry) }
+	c.AcceptsEditedFiles = setup.GetReadsEdited()
+	c.OnUncleanExit = func(err error) { client.Note(ctx, err.Error()) }
+	c.OnProgramOutput = func(entry *pb.LogEntry) { client.Output(ctx, entry) }
 	if slices.ContainsFunc(jobspec.Stages(spec), jobspec.RunsUsersCode) {
 		c.AfterAttempt = func(*workpb.Outcome) { client.CheckWritten(ctx) }
 	}

@@ -208,7 +208,7 @@ func (r *run) runIn(ctx context.Context, local Local, folder string, runOn runFu
 }
 
 // LocalEnvironment returns the environment of programs that run on the user's own machine.
-func LocalEnvironment(explicitTimeZone bool) agent.Environment {
+func LocalEnvironment(explicitTimeZone bool) agent.EnvironmentMode {
 	if explicitTimeZone {
 		return agent.UserEnvironmentInJobZone
 	}
@@ -312,13 +312,13 @@ func (r *run) runRevised(ctx, calls context.Context, revise func(*workpb.Explain
 // its finished results and a checkpoint.
 func (r *run) console(ctx context.Context, local Local) *agent.Console {
 	c := &agent.Console{
-		Results:  &sink.Console{To: r.Output, Format: r.spec.GetSink().GetFormat()},
-		Stop:     ctx.Done(),
-		DryRun:   r.isDry,
-		DryRunOf: local.DryRunOf,
+		Results:    &sink.Console{To: r.Output, Format: r.spec.GetSink().GetFormat()},
+		StopStream: ctx.Done(),
+		DryRun:     r.isDry,
+		DryRunSpec: local.DryRunOf,
 	}
 	if r.spec.GetSource().GetStdin() {
-		c.Input = sources.NewPipe(r.Stdin)
+		c.Stdin = sources.NewPipe(r.Stdin)
 	}
 	return c
 }

@@ -73,7 +73,7 @@ func newTarget(t *testing.T, w walls) *target {
 	cluster, err := embedded.Start(embedded.Config{
 		Slots: 1, MemoryBytes: 256 << 20, Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler),
 		Adjust: func(c *agent.Config) {
-			c.SingleUser, c.Roots, c.Network, c.AllowCommands = false, served, &network.Rules{}, nil
+			c.IsSingleUser, c.DataRoots, c.NetworkRules, c.AllowCommands = false, served, &network.Rules{}, nil
 		},
 	})
 	must.OK(t, err)

@@ -287,11 +287,11 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 // outcomes are in the log.
 func (b *checker) checkResponse(k *worker, r session.Response) {
 	for _, g := range r.Grants {
-		m := g.Work.(work)
+		m := g.Payload.(work)
 		switch {
 		case b.ran[m.Fence]:
 			b.fail("lease %v is granted twice", m.Fence)
-		case !g.SlotSharer && k.machine.Attached() && k.machine.Unspent() == 0:
+		case !g.IsSlotSharer && k.machine.IsAttached() && k.machine.UnspentCredit() == 0:
 			b.fail("%s gets a lease without credit", k.name)
 		case len(m.def.settings.Labels) > 0 && len(k.labels) == 0:
 			b.fail("%s gets a lease of a job whose label it lacks", k.name)
@@ -301,7 +301,7 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 	for _, a := range r.Acks {
 		o := b.reports[a.Fence]
 		hasResults := o != nil && o.Kind != model.KindExecute && (o.Stop == nil || o.Stop.At > o.Range.From)
-		if hasResults && !a.Refused && model.IsSuccess(o.Class) && o.Kind != model.KindMerge && o.Kind != model.KindBisect && b.durable.ObsoleteReason(o.Kind, model.RangeFromProto(o.Range)) == "" && o.Fence.RequiredFacts >= b.durable.Job(model.JobID(o.Range.Job)).RequiredFacts {
+		if hasResults && !a.WasRefused && model.IsSuccess(o.Class) && o.Kind != model.KindMerge && o.Kind != model.KindBisect && b.durable.ObsoleteReason(o.Kind, model.RangeFromProto(o.Range)) == "" && o.Fence.RequiredFacts >= b.durable.Job(model.JobID(o.Range.Job)).RequiredFacts {
 			b.fail("%v is acknowledged before it is in the log", o.Range)
 		}
 		delete(b.reports, a.Fence)
@@ -406,13 +406,13 @@ func (b *checker) checkFinalState() {
 		}
 		m := k.machine
 		v, _ := l.leader.ledger.WorkerView(k.id, 0)
-		switch held := m.Running() + m.Waiting() + m.Unacknowledged(); {
-		case !m.Attached() || !v.IsAttached || k.link.broken:
+		switch held := m.RunningLeaseCount() + m.WaitingLeaseCount() + m.UnackedOutcomeCount(); {
+		case !m.IsAttached() || !v.IsAttached || k.link.broken:
 			b.fail("%s is not attached after the faults have ended", k.name)
 		case held+v.LeaseCount > 0:
 			b.fail("%s holds %d leases and outcomes, and the leader counts %d; want none after all jobs have ended", k.name, held, v.LeaseCount)
-		case v.LeaseCredit != m.Unspent():
-			b.fail("%s has credit for %d leases, but the leader counts %d", k.name, m.Unspent(), v.LeaseCredit)
+		case v.LeaseCredit != m.UnspentCredit():
+			b.fail("%s has credit for %d leases, but the leader counts %d", k.name, m.UnspentCredit(), v.LeaseCredit)
 		}
 	}
 }

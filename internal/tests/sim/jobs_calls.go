@@ -172,7 +172,7 @@ func (k *worker) returnRecords(a *attempt) {
 	if slices.Contains(k.attempts, a) {
 		k.w.note("release")
 		k.returnedFrom[a.Fence] = a.returnsFrom
-		k.step(session.Progressed{})
+		k.step(session.ProgressMade{})
 	}
 }
 

@@ -105,7 +105,7 @@ func (w *world) workerAt(server *workpb.ShuffleServer) *worker {
 }
 
 func (k *worker) mayKeep(job model.JobID) bool {
-	return k.alive && !k.machine.Draining() && !k.migrated[job]
+	return k.alive && !k.machine.IsDraining() && !k.migrated[job]
 }
 
 // save writes an attempt's object to the disks of the worker and its partner, or else to the store.
@@ -139,7 +139,7 @@ func (k *worker) save(a *attempt, out *workpb.Output, data []byte) {
 func (k *worker) addFile(object string) {
 	k.files[object] = true
 	if len(k.files) == 1 {
-		k.step(session.Holding{Outputs: true})
+		k.step(session.LocalOutputsChanged{HasLocalOutputs: true})
 	}
 }
 
@@ -174,7 +174,7 @@ func (k *worker) dropHeld(objects ...string) {
 		delete(k.files, object)
 	}
 	if had > len(k.files) {
-		k.later(0, func() { k.step(session.Holding{Outputs: len(k.files) > 0}) })
+		k.later(0, func() { k.step(session.LocalOutputsChanged{HasLocalOutputs: len(k.files) > 0}) })
 	}
 }
 

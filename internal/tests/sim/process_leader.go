@@ -139,24 +139,24 @@ func (l *leader) ExecuteOrder(o ledger.Order) {
 	case ledger.Grant:
 		l.grant(o)
 	case ledger.Revoke:
-		l.send(o.Worker, o.Session, session.Response{Revokes: []session.Revoke{{Fence: fence(o.Fence), IfWaiting: o.OnlyIfQueued}}})
+		l.send(o.Worker, o.Session, session.Response{Revocations: []session.Revocation{{Fence: fence(o.Fence), OnlyIfQueued: o.OnlyIfQueued}}})
 	case ledger.AcceptSession:
 		if old := l.links[o.Worker]; old != nil {
 			l.w.checker.checkReplacedLink(l, old)
 			old.cut()
 		}
 		l.links[o.Worker] = l.arriving
-		a := &session.Attached{Term: uint64(o.Term), Lease: o.LeaseDuration, Heartbeat: o.HeartbeatInterval}
+		a := &session.AttachResponse{Term: uint64(o.Term), LeaseDuration: o.LeaseDuration, HeartbeatInterval: o.HeartbeatInterval}
 		for _, f := range o.LeasesToKeep {
-			a.Keep = append(a.Keep, fence(f))
+			a.LeasesToKeep = append(a.LeasesToKeep, fence(f))
 		}
 		l.send(o.Worker, o.Session, session.Response{Attached: a})
 	case ledger.RefuseSession:
 		l.arriving.refuse()
 	case ledger.AcknowledgeHeartbeat:
-		l.send(o.Worker, o.Session, session.Response{Heartbeat: o.Sequence})
+		l.send(o.Worker, o.Session, session.Response{AckedHeartbeat: o.Sequence})
 	case ledger.AcknowledgeOutcome:
-		l.send(o.Worker, o.Session, session.Response{Acks: []session.Ack{{Fence: fence(o.Fence), Refused: o.RefusalReason != ""}}})
+		l.send(o.Worker, o.Session, session.Response{Acks: []session.OutcomeAck{{Fence: fence(o.Fence), WasRefused: o.RefusalReason != ""}}})
 	case ledger.MigrateOutputs:
 		l.migrate(o)
 	case ledger.RepairOutput:
@@ -168,7 +168,7 @@ func (l *leader) ExecuteOrder(o ledger.Order) {
 			to.reach(func() { to.worker.dropHeld(o.Objects...) })
 		}
 	case ledger.DrainWorker:
-		l.send(o.Worker, o.Session, session.Response{Drain: true, DrainWithin: o.Timeout})
+		l.send(o.Worker, o.Session, session.Response{ShouldDrain: true, DrainGracePeriod: o.Timeout})
 	default:
 		l.doInStore(o)
 	}
@@ -226,12 +226,12 @@ func (l *leader) grant(g ledger.Grant) {
 	j := l.ledger.State().Job(r.Job)
 	m := work{g.Lease, model.FenceFromProto(g.Lease.Fence), r, l.w.defOf(j.EncodedSpec), l.w.unlisted(j.Plan), j.TypeWideningFailure != nil}
 	l.send(g.Worker, g.Session, session.Response{
-		Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), SlotSharer: m.SlotSharer, Work: m}},
+		Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), IsSlotSharer: m.SlotSharer, Payload: m}},
 	})
 }
 
 func fence(f model.Fence) session.Fence {
-	return session.Fence{Log: uint64(f.LogID), Term: uint64(f.Term), Lease: f.LeaseNumber}
+	return session.Fence{LogID: uint64(f.LogID), Term: uint64(f.Term), LeaseNumber: f.LeaseNumber}
 }
 
 // ask sends a client's request to the ledger, if this coordinator leads.

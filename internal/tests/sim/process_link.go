@@ -28,7 +28,7 @@ func (k *worker) dial(c *coordinator, n session.Number) {
 	k.link = l
 	k.w.after(l.arrival(&l.up), func() {
 		if !c.alive || c.isIsolated {
-			l.deliver(session.Broken{Session: n})
+			l.deliver(session.LinkBroken{Session: n})
 			return
 		}
 		c.run(l.leaderLife, func() {
@@ -36,11 +36,11 @@ func (k *worker) dial(c *coordinator, n session.Number) {
 				if c.led > 0 {
 					c.detector.RecordWorkerCall(c.w.now-c.ledSince, c.replica.State.LeaderLiveness)
 				}
-				l.deliver(session.Broken{Session: n, Why: session.Elsewhere})
+				l.deliver(session.LinkBroken{Session: n, Reason: session.BreakRedirected})
 				return
 			}
 			l.leader = c.leader
-			l.deliver(session.Opened{Session: n})
+			l.deliver(session.LinkOpened{Session: n})
 		})
 	})
 }
@@ -81,13 +81,13 @@ func (l *link) send(do func()) {
 // send sends a response to a worker, if session n is still that worker's current session.
 func (l *leader) send(id model.WorkerID, n model.SessionID, r session.Response) {
 	if to := l.links[id]; to != nil && to.session == session.Number(n) {
-		to.deliver(session.Received{Session: to.session, Response: r})
+		to.deliver(session.ResponseReceived{Session: to.session, Response: r})
 	}
 }
 
 // refuse ends the link of a refused session.
 func (l *link) refuse() {
-	l.deliver(session.Broken{Session: l.session, Why: session.Refused})
+	l.deliver(session.LinkBroken{Session: l.session, Reason: session.BreakRefusedTemporarily})
 }
 
 // cut breaks a link.
@@ -98,7 +98,7 @@ func (l *link) cut() {
 	l.broken = true
 	k := l.worker
 	c := l.leader
-	l.w.after(l.notice(), func() { k.run(l.life, func() { k.step(session.Broken{Session: l.session}) }) })
+	l.w.after(l.notice(), func() { k.run(l.life, func() { k.step(session.LinkBroken{Session: l.session}) }) })
 	if c == nil {
 		return
 	}

@@ -87,10 +87,10 @@ func (k *worker) start() {
 		k.crashes = 0
 	}
 	k.machine = session.New(session.Config{
-		Session: session.Number(k.incarnation),
-		Slots:   k.slots,
-		Drain:   5 * time.Second,
-		Until:   k.drawUntil(),
+		SessionNumberBase: session.Number(k.incarnation),
+		Slots:             k.slots,
+		DrainGracePeriod:  5 * time.Second,
+		ExitDeadline:      k.drawUntil(),
 	})
 	k.link = nil
 	k.attempts = nil
@@ -147,26 +147,26 @@ func (k *worker) revive() {
 // step gives the session an event, and carries out its effects.
 func (k *worker) step(e session.Event) {
 	k.w.trace("    %s < %s", k.name, printable{e})
-	if r, is := e.(session.Received); is {
+	if r, is := e.(session.ResponseReceived); is {
 		k.w.checker.checkResponse(k, r.Response)
 	}
 	life := k.life
-	wasDraining := k.machine.Draining()
+	wasDraining := k.machine.IsDraining()
 	for _, effect := range k.machine.Step(k.clock(), k.w.Uint64(), e) {
 		if k.alive && k.life == life {
 			k.do(effect)
 		}
 	}
-	if len(k.files) > 0 && k.machine.Draining() && !wasDraining {
+	if len(k.files) > 0 && k.machine.IsDraining() && !wasDraining {
 		k.upload(0, func() {})
 	}
 }
 
-func (k *worker) do(e session.Effect) {
+func (k *worker) do(e session.Order) {
 	k.w.trace("    %s > %s", k.name, printable{e})
 	k.w.seen[reflect.TypeOf(e).Name()]++
 	switch e := e.(type) {
-	case session.Connect:
+	case session.OpenLink:
 		if k.link != nil {
 			k.link.cut()
 		}
@@ -178,25 +178,25 @@ func (k *worker) do(e session.Effect) {
 			c = one(k.w, k.w.coordinators)
 		}
 		k.dial(c, e.Session)
-	case session.Send:
+	case session.SendMessage:
 		l := k.link
 		l.send(func() { l.receive(e.Message) })
 	case session.SendHeartbeat:
 		k.sendHeartbeat(e)
-	case session.Start:
-		k.launch(&attempt{work: e.Lease.Work.(work)})
-	case session.Kill:
+	case session.StartLease:
+		k.launch(&attempt{work: e.Lease.Payload.(work)})
+	case session.KillLease:
 		k.kill(e)
-	case session.Discard:
+	case session.DiscardOutput:
 		if o, is := e.Outcome.Result.(*workpb.Outcome); is {
 			delete(k.w.store.outputs, o.Output.GetObject())
 			k.dropHeld(o.Output.GetObject())
 		}
-	case session.Leave:
+	case session.ExitAfterDrain:
 		k.stop(pb.GossipState_GOSSIP_STATE_LEFT)
-	case session.GiveUp:
+	case session.ExitAfterRefusal:
 		k.stop(pb.GossipState_GOSSIP_STATE_DEAD)
-	case session.WakeAt:
+	case session.ScheduleWake:
 		k.wakes++
 		wakes := k.wakes
 		k.later(moment(float64(e.At-session.Time(k.index))/(1+k.drift))+2-k.w.now, func() {
@@ -210,7 +210,7 @@ func (k *worker) do(e session.Effect) {
 func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
 	b := ledger.HeartbeatReceived{Worker: k.id, Session: model.SessionID(e.Session), Sequence: e.Sequence, DiskFull: k.diskFull.contains(k.w.now)}
 	for _, a := range k.attempts {
-		if e.Progress {
+		if e.IncludeProgress {
 			b.Progress = append(b.Progress, &workpb.Progress{
 				Fence:        a.Lease.Fence,
 				Bytes:        a.read(k.w.now),
@@ -242,15 +242,15 @@ func (l *link) receive(m session.Message) {
 			GPUs:         k.gpus,
 			Labels:       k.labels,
 			Processors:   append(slices.Clip(k.processors), function),
-			SupervisorID: k.supervisor, LastCrash: workers.CrashReport{Count: k.crashes}, AllocationTimeLeft: m.Attach.TimeLeft,
+			SupervisorID: k.supervisor, LastCrash: workers.CrashReport{Count: k.crashes}, AllocationTimeLeft: m.Attach.RemainingRunTime,
 			ExchangeAddress: k.exchangeAddress(),
 		}}
 		for _, h := range m.Attach.Leases {
-			x := h.Lease.Work.(work)
+			x := h.Lease.Payload.(work)
 			hello.Leases = append(hello.Leases,
 				&workpb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Gpus: x.Gpus,
 					SlotSharer:   x.SlotSharer,
-					Started:      h.Started,
+					Started:      h.HasStarted,
 					ReturnedFrom: k.returnedFrom[x.Fence]})
 		}
 		c.step(hello)
@@ -258,9 +258,9 @@ func (l *link) receive(m session.Message) {
 	if l.leader.links[k.id] != l {
 		return
 	}
-	request := &workpb.SessionRequest{Drain: m.Drain}
+	request := &workpb.SessionRequest{Drain: m.IsDraining}
 	if m.Credit > 0 {
-		request.Credit = &workpb.Credit{Leases: uint32(m.Credit), Ahead: durationpb.New(m.Ahead)}
+		request.Credit = &workpb.Credit{Leases: uint32(m.Credit), Ahead: durationpb.New(m.MaxPrefetchDuration)}
 	}
 	for _, o := range m.Outcomes {
 		request.Outcomes = append(request.Outcomes, outcomeOf(o))
@@ -271,7 +271,7 @@ func (l *link) receive(m session.Message) {
 }
 
 func outcomeOf(o session.Outcome) *workpb.Outcome {
-	x := o.Lease.Work.(work)
+	x := o.Lease.Payload.(work)
 	if r, is := o.Result.(*workpb.Outcome); is {
 		return proto.CloneOf(r)
 	}
@@ -311,9 +311,9 @@ func (k *worker) launch(a *attempt) {
 }
 
 // kill ends an attempt after a delay, unless it finishes first.
-func (k *worker) kill(e session.Kill) {
+func (k *worker) kill(e session.KillLease) {
 	class := model.ClassCancelled
-	if e.Leaving {
+	if e.IsDrainTimeout {
 		class = model.ClassReturned
 	}
 	for _, a := range k.attempts {
@@ -350,7 +350,7 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	if o.Stop != nil {
 		k.returnedFrom[a.Fence] = max(o.Stop.At, o.Stop.FailedTo)
 	}
-	k.step(session.Finished{Fence: fence(a.Fence), Result: o, Bytes: int64(len(o.Output.GetData()))})
+	k.step(session.LeaseFinished{Fence: fence(a.Fence), Result: o, ResultBytes: int64(len(o.Output.GetData()))})
 }
 
 // gossip spreads a state of the worker, such as ALIVE or DEAD. It does nothing for the worker inside the

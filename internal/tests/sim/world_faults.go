@@ -152,7 +152,7 @@ func (w *world) drainWorker(k *worker) {
 			c.step(ledger.WorkerDrainRequested{Workers: []model.WorkerID{k.id}, Timeout: within})
 		}
 	} else if k.alive && !k.frozen {
-		k.step(session.DrainAsked{Within: within})
+		k.step(session.DrainRequested{GracePeriod: within})
 	}
 }
 
@@ -231,6 +231,6 @@ func (w *world) announceLeader(e *consensus.Entry) {
 		})
 	}
 	for _, k := range w.workers {
-		k.later(w.between(0, 2*time.Second), func() { k.step(session.Led{Term: uint64(e.Term)}) })
+		k.later(w.between(0, 2*time.Second), func() { k.step(session.LeaderElected{Term: uint64(e.Term)}) })
 	}
 }

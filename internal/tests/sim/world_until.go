@@ -17,7 +17,7 @@ func (k *worker) drawUntil() session.Time {
 	if k.w.params.drains == 0 || k.w.inProcess != nil || !k.w.fails(0.5) {
 		return 0
 	}
-	life := session.DrainBefore + k.w.between(0, 15*time.Second)
+	life := session.FinalDrainLeadTime + k.w.between(0, 15*time.Second)
 	if k.w.now+life > k.w.params.faultsEnd {
 		return 0
 	}

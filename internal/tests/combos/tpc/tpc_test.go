@@ -296,7 +296,7 @@ func openDuckDB(t *testing.T) *duckdb.DB {
 func startCluster(t *testing.T, slots int, force *derive.Force) *api.Client {
 	cluster, err := embedded.Start(embedded.Config{
 		Slots: slots, MemoryBytes: int64(slots) << 29, Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler), WarmSQL: true,
-		Adjust: func(c *agent.Config) { c.Force = force },
+		Adjust: func(c *agent.Config) { c.PlannerOverrides = force },
 	})
 	if err != nil {
 		t.Fatal(err)

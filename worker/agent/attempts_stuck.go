@@ -1,0 +1,98 @@
+package agent
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// This file handles attempts that can't be stopped. A thread that is stuck in DuckDB would keep its core and its
+// memory forever. So a worker with a supervisor ends its whole process, and the next process reports the attempt's
+// outcome.
+
+// attemptStopTimeout is how long an attempt may keep running after its context has ended.
+const attemptStopTimeout = 30 * time.Second
+
+// withQueryPlanningLimits returns a context that limits DuckDB's query planning. If planning exceeds a limit, the attempt
+// fails.
+func (a *Agent) withQueryPlanningLimits(ctx context.Context, r *activeAttempt) context.Context {
+	limits := duckdb.DefaultLimits
+	if a.config.Supervisor != nil {
+		// Disable the memory limit for planning. Other attempts may be using the memory, and the supervisor
+		// already limits the whole process.
+		limits.MemoryBytes = 0
+	}
+	limits.Exceeded = func(err error) {
+		r.cancel(processor.Fatal("%v", err))
+		a.restartForStuckAttempt(ctx, r, "ended itself, because DuckDB did not finish planning a query")
+	}
+	return duckdb.WithLimits(ctx, limits)
+}
+
+// watchForStuckAttempts restarts the worker if an attempt keeps running after its context has ended. It runs until stop is
+// closed. It polls the attempts, because registering a callback on each context would slow down tiny batches.
+func (a *Agent) watchForStuckAttempts(stop <-chan struct{}) {
+	for tick := time.Tick(time.Second); ; {
+		select {
+		case <-stop:
+			return
+		case <-tick:
+		}
+		if ctx, r := a.pollForStuckAttempt(time.Now()); r != nil {
+			a.restartForStuckAttempt(ctx, r, fmt.Sprintf("ended itself, because a batch did not stop within %v", attemptStopTimeout))
+			return
+		}
+	}
+}
+
+// pollForStuckAttempt gives each newly cancelled attempt a deadline for returning. If an attempt has missed its deadline,
+// pollForStuckAttempt returns the attempt and its context. Otherwise it returns nil.
+func (a *Agent) pollForStuckAttempt(now time.Time) (context.Context, *activeAttempt) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for _, r := range a.attemptsByFence {
+		switch ctx := r.runnerCtx.Load(); {
+		case ctx == nil || (*ctx).Err() == nil:
+		case r.stopDeadline.IsZero():
+			r.stopDeadline = now.Add(attemptStopTimeout)
+		case !now.Before(r.stopDeadline):
+			return *ctx, r
+		}
+	}
+	return nil, nil
+}
+
+// restartForStuckAttempt ends the process to get rid of a stuck attempt, so that the supervisor starts a new process. The
+// attempt's context must have ended. Without a supervisor, restart does nothing.
+func (a *Agent) restartForStuckAttempt(ctx context.Context, r *activeAttempt, reason string) {
+	if a.config.Supervisor == nil {
+		return
+	}
+	note, _ := proto.Marshal(a.runner.AbortedOutcome(ctx, r.lease, r.job)) // if this fails, the next process reports an ordinary crash
+	a.config.Supervisor.Restart(reason, note)
+}
+
+// addCrashReport adds the supervisor's ID and the worker's last crash to an Attach message. Repeating a crash is
+// harmless, because a coordinator ignores a crash that it already knows about.
+func (a *Agent) addCrashReport(attach *workpb.Attach) *workpb.Attach {
+	s := a.config.Supervisor
+	if s == nil {
+		return attach
+	}
+	attach.Supervisor = s.Supervisor
+	if s.Crash == nil {
+		return attach
+	}
+	attach.Crash = &workpb.Crash{Count: s.Crash.Count, Reason: s.Crash.Reason}
+	if outcome := new(workpb.Outcome); len(s.Crash.Note) > 0 && proto.Unmarshal(s.Crash.Note, outcome) == nil {
+		attach.Crash.Deliberate = true
+		attach.Outcomes = []*workpb.Outcome{outcome}
+	}
+	return attach
+}

@@ -1,0 +1,86 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"net"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+
+	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/worker/session"
+)
+
+// ActivityTracker makes a worker's connections to its coordinators, and records when bytes arrive on them. These bytes
+// show that the coordinator is alive. Waiting for whole messages isn't enough: on a saturated link, one message
+// may take longer than the worker's timeout. The zero value is ready to use.
+type ActivityTracker struct{ anyConnLastByteAt atomicTime }
+
+// atomicTime holds the time at which data last arrived or was acknowledged. It is nil until that first happens.
+type atomicTime = atomic.Pointer[time.Time]
+
+// NewClient is like grpc.NewClient, but records arrivals on the connection. Use it in Config.Dial.
+func (a *ActivityTracker) NewClient(target string, creds credentials.TransportCredentials, options ...grpc.DialOption) (_ Conn, err error) {
+	c := &trackedClient{anyConnLastByteAt: &a.anyConnLastByteAt}
+	c.ClientConn, err = grpc.NewClient(
+		target, append([]grpc.DialOption{grpc.WithTransportCredentials(trackedCredentials{creds, c})}, options...)...,
+	)
+	return c, err
+}
+
+// trackedClient is the Conn that Arrivals.NewClient returns.
+type trackedClient struct {
+	*grpc.ClientConn
+	lastByteAt        atomicTime
+	anyConnLastByteAt *atomicTime
+}
+
+// trackedCredentials are transport credentials that observe a connection's raw bytes, below TLS.
+type trackedCredentials struct {
+	credentials.TransportCredentials
+	client *trackedClient
+}
+
+func (c trackedCredentials) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	return c.TransportCredentials.ClientHandshake(ctx, authority, &trackedConn{Conn: raw, client: c.client})
+}
+
+// minActivityBytes is how many bytes must cross a connection, in either direction, before a read counts as an arrival.
+// Pings alone must not count, because gRPC answers them even if the coordinator is stuck.
+const minActivityBytes = 4 << 10
+
+type trackedConn struct {
+	net.Conn
+	client             *trackedClient
+	bytesSinceActivity atomic.Int64 // bytes since the last arrival
+}
+
+func (c *trackedConn) Write(p []byte) (int, error) {
+	c.bytesSinceActivity.Add(int64(len(p)))
+	return c.Conn.Write(p)
+}
+
+func (c *trackedConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	if n > 0 && c.bytesSinceActivity.Add(int64(n)) >= minActivityBytes {
+		c.bytesSinceActivity.Store(0)
+		now := awake.Now()
+		c.client.lastByteAt.Store(&now)
+		c.client.anyConnLastByteAt.Store(&now)
+	}
+	return n, err
+}
+
+// tickSession tells the session machine when bytes last arrived from the coordinator, and then sends it a Ticked event.
+func (a *Agent) tickSession() {
+	at := func(last *atomicTime) session.Time {
+		return session.Time(cmp.Or(last.Load(), &a.startedAt).Sub(a.startedAt))
+	}
+	if l := a.link; l != nil && l.client != nil {
+		a.stepSession(session.BytesReceived{Session: l.sessionNumber, SessionLastByteAt: at(&l.client.lastByteAt), AnyConnLastByteAt: at(l.client.anyConnLastByteAt)})
+	}
+	a.stepSession(session.Ticked{})
+}

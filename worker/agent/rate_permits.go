@@ -1,0 +1,112 @@
+package agent
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// sparePermitTTL is how long a permit stays valid if no call is waiting for it. Keeping permits for longer would allow
+// a burst of calls above the rate.
+const sparePermitTTL = 50 * time.Millisecond
+
+// ratePermits is the worker's side of one step's rate limit. Each call needs a permit from the leader, so no
+// call starts without a leader. While calls wait, one request for permits is outstanding.
+type ratePermits struct {
+	waitingCalls   []chan struct{} // one channel per waiting call, oldest first; closed to start the call
+	spareCount     int
+	sparesExpireAt time.Time // when the spare permits expire
+}
+
+func (j *jobState) getOrCreatePermits(step uint32) *ratePermits {
+	if j.permitsByStep[step] == nil {
+		j.permitsByStep[step] = &ratePermits{}
+	}
+	return j.permitsByStep[step]
+}
+
+// takeOrEnqueue requests a permit for a call. If a spare permit is available, it closes the channel granted at once.
+// Otherwise it queues the call. It reports whether the caller must ask the leader for more permits.
+func (p *ratePermits) takeOrEnqueue(granted chan struct{}, now time.Time) (mustRequest bool) {
+	if p.spareCount > 0 && now.Before(p.sparesExpireAt) {
+		p.spareCount--
+		close(granted)
+		return false
+	}
+	p.waitingCalls = append(p.waitingCalls, granted)
+	return len(p.waitingCalls) == 1
+}
+
+// addGranted gives newly received permits to the waiting calls, and keeps the rest as spares.
+func (p *ratePermits) addGranted(calls int, now time.Time) {
+	n := min(calls, len(p.waitingCalls))
+	for _, granted := range p.waitingCalls[:n] {
+		close(granted)
+	}
+	p.waitingCalls = p.waitingCalls[n:]
+	p.spareCount = calls - n
+	p.sparesExpireAt = now.Add(sparePermitTTL)
+}
+
+// awaitRatePermit waits until a step's rate allows one more call.
+func (a *Agent) awaitRatePermit(ctx context.Context, job uint64, step uint32) error {
+	granted := make(chan struct{})
+	a.runLocked(func() {
+		// If the job is unknown, don't queue the call. The job's leases have been revoked, so ctx will end the
+		// wait.
+		if k := a.jobsByNumber[job]; k != nil && k.getOrCreatePermits(step).takeOrEnqueue(granted, time.Now()) {
+			a.requestStepPermits(job, step)
+		}
+	})
+	select {
+	case <-granted:
+		return nil
+	case <-ctx.Done():
+	}
+	a.runLocked(func() {
+		if k := a.jobsByNumber[job]; k != nil {
+			p := k.getOrCreatePermits(step)
+			p.waitingCalls = slices.DeleteFunc(p.waitingCalls, func(c chan struct{}) bool { return c == granted })
+		}
+	})
+	return context.Cause(ctx)
+}
+
+// requestJobPermits asks the leader for permits for all of a job's waiting calls.
+func (a *Agent) requestJobPermits(job uint64) {
+	for step := range a.jobsByNumber[job].permitsByStep {
+		a.requestStepPermits(job, step)
+	}
+}
+
+func (a *Agent) requestStepPermits(job uint64, step uint32) {
+	if n := len(a.jobsByNumber[job].getOrCreatePermits(step).waitingCalls); n > 0 && a.sessionMachine.IsAttached() {
+		a.link.addToUnsentRequest(func(r *workpb.SessionRequest) {
+			r.Permits = append(r.Permits, &workpb.Permits{Job: job, Step: step, Calls: uint32(n)})
+		})
+	}
+}
+
+// handleRatePermits hands out the permits in a message, and requests more for the calls that still wait. It also
+// repeats the request after an attach or a grant. An earlier request may have been lost, either because its
+// session ended or because the job had no lease on this worker.
+func (a *Agent) handleRatePermits(response *workpb.SessionResponse) {
+	for _, p := range response.GetPermits() {
+		if k := a.jobsByNumber[p.GetJob()]; k != nil {
+			k.getOrCreatePermits(p.GetStep()).addGranted(int(p.GetCalls()), time.Now())
+			a.requestStepPermits(p.GetJob(), p.GetStep())
+		}
+	}
+	if response.GetAttached() != nil {
+		for job := range a.jobsByNumber {
+			a.requestJobPermits(job)
+		}
+	}
+	for _, grant := range response.GetGrants() {
+		if job := grant.GetRange().GetJob(); a.jobsByNumber[job] != nil {
+			a.requestJobPermits(job)
+		}
+	}
+}

@@ -1,0 +1,71 @@
+package agent
+
+import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"sync/atomic"
+	"time"
+
+	"github.com/millrace/millrace/internal/base/location"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// privacyCheckWaitLimit is how long the first session waits while the worker checks that it can't read a private store.
+// With a bucket or a stuck mount, the check can take longer; it then continues in the background.
+const privacyCheckWaitLimit = time.Second
+
+var errPrivateStoreReadable = errors.New("this worker can read the coordinator's private store")
+
+// privateStoreCheck holds the state of enforceStorePrivacy, which verifies that the worker can't read a private store. That
+// check only finds mistakes in a cluster's setup, because a hostile worker can lie.
+type privateStoreCheck struct {
+	lastCheckedProbe atomic.Value // the name of the probe object that was checked last
+	isReadable       atomic.Bool
+}
+
+// enforceStorePrivacy ends the session if the coordinator's store should be private but this worker can read it. The
+// worker reports this in its next attach, and the coordinator then refuses the worker.
+func (a *Agent) enforceStorePrivacy(ctx context.Context, attached *workpb.Attached, probe string) error {
+	if !attached.GetStorePrivate() || probe == "" {
+		return nil
+	}
+	previousProbe := a.privateStoreCheck.lastCheckedProbe.Swap(probe)
+	if previousProbe == probe {
+		return nil
+	}
+	wait, done := context.WithTimeout(ctx, privacyCheckWaitLimit)
+	go func() {
+		defer done()
+		if a.canReadProbe(attached.GetStore(), probe) {
+			a.privateStoreCheck.isReadable.Store(true)
+			a.runLocked(a.closeLink)
+		}
+	}()
+	if previousProbe == nil { // wait only for the first check, so that a failover isn't delayed
+		<-wait.Done()
+	}
+	if a.privateStoreCheck.isReadable.Load() {
+		return errPrivateStoreReadable
+	}
+	return nil
+}
+
+// canReadProbe reports whether the worker can read the probe, a test object in the coordinator's store. If the store is
+// a folder, canReadProbe reads the file directly, because opening the folder as a store needs write access.
+func (a *Agent) canReadProbe(address, probe string) bool {
+	if !location.IsURL(address) {
+		content, err := os.ReadFile(filepath.Join(address, probe))
+		return err == nil && string(content) == probe
+	}
+	if a.config.OpenStore == nil {
+		return false
+	}
+	bucket, err := a.config.OpenStore(a.ctx, address)
+	if err != nil {
+		return false
+	}
+	defer bucket.Close()
+	return checkStoreHasProbe(a.ctx, bucket, probe) == nil
+}

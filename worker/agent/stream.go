@@ -1,0 +1,161 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	"github.com/millrace/millrace/internal/engine/connector"
+	"github.com/millrace/millrace/internal/engine/planner"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/stream"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// Console is the standard input and output of the process that runs a job.
+type Console struct {
+	Stdin   *sources.Pipe
+	Results *sink.Console
+	// StopStream is closed to end a stream at its current position; may be nil.
+	StopStream <-chan struct{}
+	// DryRun makes a stream end after the data that already exists. It also makes a webhook sink print its
+	// requests instead of sending them.
+	DryRun bool
+	// DryRunSpec is the job whose commands this dry run prints, or nil. See planner.Deps.
+	DryRunSpec *pb.JobSpec
+}
+
+func (c *Console) isDryRun() bool { return c != nil && c.DryRun }
+
+// onlyPrintsCommands reports whether the job is a dry run that only prints commands. A cluster never runs such a job.
+func (c *Console) onlyPrintsCommands() bool { return c != nil && c.DryRunSpec != nil }
+
+// newStreamStep makes the step that runs a stream.
+func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) processor.Step {
+	options := a.sqlOptions()
+	options.Idle = stream.Instances
+	// The engine needs no Close, because closing its steps frees all its resources.
+	engine := sql.NewEngine(options)
+	console := cmp.Or(a.config.Console, &Console{})
+	acceptsInputs := job.GetWriter() != "" || slices.Contains(job.GetSpec().GetIfChanged(), pb.IfChanged_IF_CHANGED_KEEP)
+	return stream.New(step, job, stream.Deps{
+		Stop: console.StopStream, Draining: a.drainCtx.Done(), DryRun: console.DryRun, Store: a.store, Roots: a.config.DataRoots,
+		TempDir: a.tempFolder.Path(), TempBytes: a.config.TempBytes, Every: job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),
+		MemoryBytes: needs.UsableMemory(a.config.MemoryBytes, job.GetSpec().GetLimits()),
+		Make: func(step *workpb.Step) (processor.Step, error) {
+			if step.GetSql() != nil {
+				return a.newQueryStep(engine, job, step.GetSql())
+			}
+			return a.newWrappedStep(job, step)
+		},
+		SnapshotTable: func(
+			ctx context.Context, attempt *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output,
+		) error {
+			return (&sideTableStep{agent: a, job: job, plannedStep: step}).writeTableSnapshot(ctx, attempt, t, to)
+		},
+		Grow: func(ctx context.Context, columns []*workpb.Column) (*workpb.StreamStep, error) {
+			files := a.runner.Uploads.Of(ctx, job)
+			defer files.Close()
+			return planner.Grow(ctx, job, columns, a.plannerDeps(files))
+		},
+		Source: func() (sources.Source, error) {
+			return a.openStreamSource(context.Background(), job.GetSpec().GetSource(), acceptsInputs)
+		},
+		Sink:   func() (sink.Sink, error) { return a.streamSink(job) },
+		Accept: func(ctx context.Context) (io.ReadWriteCloser, error) { return a.acceptExecutor(ctx, job.GetJob()) },
+		Dial:   func(ctx context.Context) (io.ReadWriteCloser, error) { return a.dialDriver(ctx, job.GetJob()) },
+	})
+}
+
+// openStreamSource returns a stream's source.
+func (a *Agent) openStreamSource(ctx context.Context, spec *pb.Source, acceptsInputs bool) (sources.Source, error) {
+	if spec.GetStdin() {
+		if a.config.Console == nil || a.config.Console.Stdin == nil {
+			return nil, processor.Fatal("only millrace run can follow standard input: name files or a topic")
+		}
+		return a.config.Console.Stdin, nil
+	}
+	opened, _, err := connector.Env{Roots: a.config.DataRoots, Network: a.config.NetworkRules}.Open(ctx, spec)
+	if err != nil {
+		return nil, err
+	}
+	follower, follows := opened.(connector.Follower)
+	if !follows {
+		return nil, processor.Fatal("a stream can't follow %s: use --incremental in place of --follow", opened.Traits().Name)
+	}
+	return follower.Follow(connector.Following{Ends: a.config.Console.isDryRun(), AcceptsInputs: acceptsInputs})
+}
+
+// jobSink returns a job's sink; nil if the result goes to the client.
+func (a *Agent) jobSink(job *workpb.JobContext) sink.Sink {
+	env := connector.Env{Roots: a.config.DataRoots, Network: a.config.NetworkRules, Log: a.log}
+	if a.config.Console.isDryRun() {
+		env.DryRun = a.config.Console.Results.To
+	}
+	return env.SinkOf(job)
+}
+
+// streamSink returns a stream's sink.
+func (a *Agent) streamSink(job *workpb.JobContext) (sink.Sink, error) {
+	c, to := a.config.Console, a.jobSink(job)
+	if to != nil {
+		return to, nil
+	}
+	if c != nil && c.Results != nil {
+		return c.Results, nil
+	}
+	if err := rpc.RequireSink(job.GetSpec()); err != nil {
+		return nil, processor.Fatal("%v", err)
+	}
+	return sink.Nowhere{}, nil
+}
+
+// firstRecordWarningDelay is how long the worker waits for a stream's first record before it warns.
+const firstRecordWarningDelay = 2 * time.Second
+
+// sampleStreamStart finds a stream's start positions, and writes a sample of its first records to a file.
+func (a *Agent) sampleStreamStart(ctx context.Context, spec *pb.JobSpec) (*planner.Beginning, error) {
+	start := &planner.Beginning{}
+	input, err := a.openStreamSource(ctx, spec.GetSource(), false)
+	if err != nil {
+		return nil, err
+	}
+	if since := spec.GetSource().GetSince(); since != nil {
+		start.Since = jobspec.SinceTime(since, time.Now())
+		start.Positions, err = input.Since(ctx, start.Since)
+		// A backfill reads files and then topics. The option since applies only to the topics, so it must not
+		// filter the files.
+		if _, isBackfill := input.(*sources.Backfill); isBackfill {
+			start.Since = time.Time{}
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+	warnTimer := time.AfterFunc(firstRecordWarningDelay, func() { a.log.Warn("waiting for the first input record") })
+	text, name, err := input.Sample(ctx)
+	warnTimer.Stop()
+	start.Sample = text
+	if err != nil {
+		return nil, err
+	}
+	folder, err := os.MkdirTemp(a.tempFolder.Path(), "sample-")
+	if err != nil {
+		return nil, err
+	}
+	start.Name = cmp.Or(name, "the input")
+	_, unpacked := jobspec.CompressionOf(name)
+	start.Path = filepath.Join(folder, "start"+filepath.Ext(unpacked))
+	return start, os.WriteFile(start.Path, text, 0o600)
+}

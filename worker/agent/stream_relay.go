@@ -1,0 +1,136 @@
+package agent
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cluster/relay"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store/remote"
+)
+
+const (
+	// driverPollInterval is the pause between two checks for whether a stream's driver has a lease on this worker.
+	driverPollInterval = 10 * time.Millisecond
+	// relayRetryDelay is the pause before a failed call to the coordinator's relay is repeated.
+	relayRetryDelay = 200 * time.Millisecond
+)
+
+// acceptExecutor waits for the next executor to connect to a stream's driver on this worker. It fails only when
+// ctx ends. It accepts no executor while the driver has no lease, because the stream may have moved to another
+// worker.
+func (a *Agent) acceptExecutor(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
+	for ctx.Err() == nil {
+		if driver := a.prepareLocalDriver(job); driver == nil {
+			sleepUnlessCancelled(ctx, driverPollInterval)
+		} else if conn := a.acceptExecutorDuringLease(ctx, driver); conn != nil {
+			return conn, nil
+		}
+	}
+	return nil, context.Cause(ctx)
+}
+
+// acceptExecutorDuringLease waits for an executor on this or another worker. It returns nil when the lease or ctx ends.
+func (a *Agent) acceptExecutorDuringLease(ctx context.Context, driver *activeAttempt) (conn io.ReadWriteCloser) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	relayed := make(chan io.ReadWriteCloser)
+	go func() {
+		for a.storeRouter != nil && ctx.Err() == nil {
+			if conn, _ := a.connectViaRelay(ctx, a.runner.LeaseProof(driver.lease)); conn != nil {
+				handConnToDriver(ctx, conn, relayed, nil)
+				return
+			}
+		}
+	}()
+	select {
+	case conn = <-driver.executorConns:
+	case conn = <-relayed:
+	case <-driver.ctx.Done():
+	case <-ctx.Done():
+	}
+	return conn
+}
+
+// dialDriver connects an executor to its stream's driver. It retries until the attempt's context ends, or the link to
+// the coordinator is given up.
+func (a *Agent) dialDriver(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
+	for ctx.Err() == nil {
+		switch driver := a.prepareLocalDriver(job); {
+		case driver != nil:
+			if near, far := net.Pipe(); handConnToDriver(ctx, far, driver.executorConns, driver.ctx.Done()) {
+				return near, nil
+			}
+		// The coordinator is in this process, so the driver can only run on this worker. Wait for it.
+		case a.storeRouter == nil:
+			sleepUnlessCancelled(ctx, driverPollInterval)
+		default:
+			if conn, err := a.connectViaRelay(ctx, remote.LeaseOf(ctx)); err == nil || errors.Is(err, remote.ErrTransferAbandoned) {
+				return conn, err
+			}
+		}
+	}
+	return nil, context.Cause(ctx)
+}
+
+// prepareLocalDriver returns the attempt that runs a job's driver on this worker, or nil.
+func (a *Agent) prepareLocalDriver(job uint64) *activeAttempt {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for _, r := range a.attemptsByFence {
+		drives := r.lease.GetRange().GetJob() == job && r.lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS
+		if drives && r.ctx.Err() == nil {
+			if r.executorConns == nil {
+				r.executorConns = make(chan io.ReadWriteCloser)
+			}
+			return r
+		}
+	}
+	return nil
+}
+
+// connectViaRelay waits until the coordinator connects a driver with an executor. After a failure it pauses, and returns
+// the error. The call uses the data connection, so it doesn't delay heartbeats.
+func (a *Agent) connectViaRelay(ctx context.Context, lease *workpb.LeaseProof) (conn io.ReadWriteCloser, err error) {
+	err = a.storeRouter.dataLink.Retry(ctx, func(coordinator grpc.ClientConnInterface) (err error) {
+		conn, err = relay.Connect(ctx, coordinator, lease)
+		return err
+	})
+	if err != nil && ctx.Err() == nil {
+		log := a.log.Debug
+		// Warn only about this error. Other failures are transient, or the session reports them.
+		if api.CodeOf(err) == api.Full {
+			log = a.log.Warn
+		}
+		log("a stream's driver and executor could not be connected", "job", lease.GetRange().GetJob(), "error", err)
+		sleepUnlessCancelled(ctx, relayRetryDelay)
+	}
+	return conn, err
+}
+
+// handConnToDriver hands a connection to a driver, and reports whether the driver took it. If the channel gone is closed or
+// ctx ends first, offer closes the connection.
+func handConnToDriver(ctx context.Context, conn io.ReadWriteCloser, driver chan<- io.ReadWriteCloser, driverDone <-chan struct{}) bool {
+	select {
+	case driver <- conn:
+		return true
+	case <-driverDone:
+	case <-ctx.Done():
+	}
+	conn.Close()
+	return false
+}
+
+func sleepUnlessCancelled(ctx context.Context, d time.Duration) {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+}

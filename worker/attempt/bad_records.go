@@ -1,0 +1,229 @@
+package attempt
+
+import (
+	"context"
+	"encoding/json"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/advice"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/uploads"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// runBisectLease finds where a failed batch can be split. If the batch can't be split further, the outcome names the record
+// that remains.
+func (r *Runner) runBisectLease(
+	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, outcome *workpb.Outcome,
+) error {
+	var bad *pb.BadRecord
+	if named := lease.GetFailure().GetBadRecords(); len(named) > 0 {
+		bad = named[0]
+	}
+	finder, err := r.newRecordFinder(ctx, lease, job, files)
+	if err != nil {
+		return err
+	}
+	cuts, err := finder.Bisect(ctx, lease.GetSplits(), bad)
+	if err != nil {
+		return err
+	}
+	for _, at := range cuts {
+		outcome.Cuts = append(outcome.Cuts, lease.GetRange().GetFrom()+at)
+	}
+	if len(cuts) > 0 || lease.GetFailure() == nil {
+		return nil
+	}
+	outcome.Failure = proto.CloneOf(lease.GetFailure())
+	if bad.GetFile() != "" && hasOutputFilePerInput(job) {
+		// Keep the failure as it is, because it already names a record in the file.
+		return nil
+	}
+	outcome.Failure.Message = protocol.WithoutInput(lease.GetFailure())
+	outcome.Failure.Input = ""
+	outcome.Failure.BadRecords = nil
+	return finder.Each(ctx, lease.GetSplits(), protocol.MaxBadRecordBytes, func(record source.Record) error {
+		if len(outcome.Failure.BadRecords) < protocol.MaxBadRecords {
+			outcome.Failure.BadRecords = append(outcome.Failure.BadRecords, buildBadRecord(record, lease.GetFailure()))
+		}
+		return nil
+	})
+}
+
+// hasOutputFilePerInput reports whether each input file has its own output file. The input files of such a job can't be
+// split.
+func hasOutputFilePerInput(job *workpb.JobContext) bool {
+	return jobspec.HasFilePerInput(job.GetSpec())
+}
+
+// isForFailedInvocation reports whether a lease deals with a failed invocation of a program, whose input is to be dead-lettered.
+func isForFailedInvocation(lease *workpb.Lease, job *workpb.JobContext) bool {
+	return lease.GetFailure().GetFailedInvocation() && job.GetStage().GetInvocations() != nil
+}
+
+// isForFailedFileInvocation is like isForFailedInvocation, but also requires that the invocation's input is a whole file.
+func isForFailedFileInvocation(lease *workpb.Lease, job *workpb.JobContext) bool {
+	return isForFailedInvocation(lease, job) && job.GetStage().GetInvocations().GetOfItems() && job.GetStage().GetCut().GetWholeFiles()
+}
+
+// recordFinder splits a failed batch, and lists the records that can be dead-lettered. source.Reader is the
+// implementation for files.
+type recordFinder interface {
+	Bisect(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error)
+	Each(ctx context.Context, splits []*workpb.Split, most int, f func(source.Record) error) error
+}
+
+// upstreamRecordFinder is the recordFinder for a batch whose records come from earlier stages.
+type upstreamRecordFinder struct{ processor.Read }
+
+// Bisect returns the middle of the batch.
+func (s upstreamRecordFinder) Bisect(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
+	return midpointCut(s.Records), nil
+}
+
+func midpointCut(records int64) (cuts []int64) {
+	if records < 2 {
+		return nil
+	}
+	return []int64{records / 2}
+}
+
+// Each calls f for each record. These records have no file.
+func (s upstreamRecordFinder) Each(ctx context.Context, _ []*workpb.Split, maxRecordBytes int, f func(source.Record) error) error {
+	return source.EachRow(ctx, s.Parts[0], maxRecordBytes, func(record source.Record) error {
+		record.Offset = -1
+		return f(record)
+	})
+}
+
+// isForChangedInput reports whether a lease dead-letters items because their input has changed; see
+// protocol.LeavesChangedItems.
+func isForChangedInput(lease *workpb.Lease) bool { return note.InputChanged.Caused(lease.GetFailure()) }
+
+// changedFileFinder is the recordFinder for files that can't be read any more.
+type changedFileFinder struct{}
+
+// Bisect finds no cut.
+func (changedFileFinder) Bisect(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
+	return nil, nil
+}
+
+// Each calls f for each file, with its name as the record.
+func (changedFileFinder) Each(_ context.Context, splits []*workpb.Split, _ int, f func(source.Record) error) error {
+	for _, s := range splits {
+		name := []byte(redactedFileName(s.GetSource()))
+		if err := f(source.Record{File: s.GetSource().GetPath(), Start: name, Size: int64(len(name))}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *Runner) newRecordFinder(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files) (recordFinder, error) {
+	if values, err := r.loadIncrementalValues(ctx, lease, job); values != nil || err != nil {
+		return valueRecordFinder(values), err
+	}
+	if isCutByUpstreamRecords(job) {
+		return upstreamRecordFinder{r.upstreamRecordsInRange(ctx, lease)}, nil
+	}
+	if isForChangedInput(lease) {
+		return changedFileFinder{}, nil
+	}
+	if hasOutputFilePerInput(job) || isForFailedFileInvocation(lease, job) {
+		return r.newSourceReader(job, files).OfFiles(), nil
+	}
+	return r.newSourceReader(job, files), nil
+}
+
+// runDeadLetterLease turns the records of a failed batch into dead letters.
+func (r *Runner) runDeadLetterLease(
+	ctx context.Context,
+	lease *workpb.Lease,
+	job *workpb.JobContext,
+	files *uploads.Files,
+	progress *ProgressTracker,
+	outcome *workpb.Outcome,
+) error {
+	failure := lease.GetFailure()
+	cause := proto.CloneOf(failure)
+	if cause != nil {
+		// Drop the record from the failure, because the dead letter already holds it.
+		cause.BadRecords = nil
+	}
+	deadLetters := &deadLetterWriter{ctx: ctx, store: r.Store, lease: lease}
+	defer deadLetters.abandon()
+	finder, err := r.newRecordFinder(ctx, lease, job, files)
+	if err != nil {
+		return err
+	}
+	err = finder.Each(ctx, lease.GetSplits(), maxDeadLetterRecordBytes, func(record source.Record) error {
+		progress.addInputRead(1, record.Size)
+		bad := buildBadRecord(record, failure)
+		bad.FailedInvocation = isForFailedInvocation(lease, job)
+		isFile := isForFailedFileInvocation(lease, job) || bad.FailedInvocation && job.GetPlan().GetFormat() == pb.Format_FORMAT_FILES
+		if splits := lease.GetSplits(); isFile && len(splits) > 0 {
+			bad.Record = format.Excerpt([]byte(redactedFileName(splits[0].GetSource())), protocol.MaxBadRecordBytes)
+		} else if bad.FailedInvocation && isCutByUpstreamRecords(job) {
+			bad.Record = format.Excerpt(unwrapLineRecord(record.Start), protocol.MaxBadRecordBytes)
+		}
+		if err := progress.countBadRecord(bad, lease, false); err != nil {
+			return err
+		}
+		return deadLetters.add(&pb.DeadLetter{
+			File: record.File, Offset: record.Offset, RecordBytes: record.Size, Failure: cause, Attempts: lease.GetFailed(),
+			Attempt: lease.GetFailedAttempt(),
+		}, record.Start)
+	})
+	if err != nil {
+		return err
+	}
+	// The batch has no records, so dead-lettering records can't fix the failure.
+	if deadLetters.count == 0 {
+		return &processor.Failure{Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Detail: failure}
+	}
+	if hint := advice.ForStatus(failure, job.GetSpec()); hint != nil {
+		progress.addNote(hint)
+	} else if failure.GetFailedInvocation() && note.CallTimedOut.Caused(failure) {
+		progress.addNote(advice.RaiseTimeout(job.GetJobId(), job.GetSpec()))
+	}
+	if isForChangedInput(lease) {
+		progress.addNote(note.ItemsChanged.New())
+	}
+	outcome.Letters, err = deadLetters.finish()
+	return err
+}
+
+// unwrapLineRecord returns the text of a stored record whose only column is "line". It returns any other record unchanged.
+func unwrapLineRecord(record []byte) []byte {
+	var columns map[string]any
+	err := json.Unmarshal(record, &columns)
+	if line, isText := columns["line"].(string); err == nil && isText && len(columns) == 1 {
+		return []byte(line)
+	}
+	return record
+}
+
+// buildBadRecord describes a record that makes its stage fail. It takes the reason from the stage's failure.
+func buildBadRecord(record source.Record, failure *pb.Failure) *pb.BadRecord {
+	reason, _, _ := strings.Cut(protocol.WithoutInput(failure), "\n")
+	for _, known := range failure.GetBadRecords() {
+		if known.GetOffset() < 0 || known.GetFile() == record.File && known.GetOffset() == record.Offset {
+			reason = known.GetReason()
+		}
+	}
+	return protocol.ClipBadRecord(&pb.BadRecord{
+		File:   record.File,
+		Offset: record.Offset,
+		Record: format.Excerpt(record.Start, protocol.MaxBadRecordBytes),
+		Reason: reason,
+		Output: failure.GetOutput(),
+	})
+}

@@ -1,0 +1,83 @@
+package attempt
+
+import (
+	"context"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/exchange"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/output"
+)
+
+// maxDeadLetterRecordBytes limits the record in a dead letter, in bytes.
+const maxDeadLetterRecordBytes = 1 << 20
+
+// deadLetterWriter writes an attempt's dead letters, one per frame.
+type deadLetterWriter struct {
+	ctx   context.Context
+	store store.Store
+	lease *workpb.Lease
+
+	mu          sync.Mutex
+	frameWriter *exchange.Writer // nil before the first letter
+	count       int64
+}
+
+// addSkippedRecord adds a record that a step has skipped.
+func (w *deadLetterWriter) addSkippedRecord(bad *processor.BadRecord) error {
+	truncated := format.ReportOf(bad)
+	failure := &pb.Failure{Message: truncated.GetReason(), ExitStatus: -1, Detail: bad.Trace, Call: bad.Call, Output: bad.Output}
+	return w.add(&pb.DeadLetter{
+		File: truncated.GetFile(), Offset: bad.Offset, RecordBytes: int64(len(bad.Record)),
+		Failure: protocol.ClipFailure(failure), Attempt: w.lease.GetAttempt(),
+	}, bad.Record)
+}
+
+// add writes a dead letter that includes its record. A long record is truncated.
+func (w *deadLetterWriter) add(letter *pb.DeadLetter, record []byte) error {
+	protocol.SetLetterRecord(letter, record[:min(len(record), maxDeadLetterRecordBytes)])
+	letter.Range = w.lease.GetRange()
+	letter.Batch = w.lease.GetBatch()
+	frame, err := proto.Marshal(letter)
+	if err != nil {
+		return err
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.count++
+	if w.frameWriter == nil {
+		name := output.Name(output.Letters(w.lease.GetRange()), w.lease.GetFence())
+		w.frameWriter = exchange.Create(w.ctx, w.store, name, workpb.OutputKind_OUTPUT_KIND_BYTES)
+	}
+	return w.frameWriter.WriteFrame(frame)
+}
+
+// finish returns the output with the dead letters; nil if there are none.
+func (w *deadLetterWriter) finish() (*workpb.Output, error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.frameWriter == nil {
+		return nil, nil
+	}
+	output, err := w.frameWriter.Finish()
+	if output != nil {
+		output.Records = w.count
+	}
+	return output, err
+}
+
+// abandon discards the dead letters of a failed attempt.
+func (w *deadLetterWriter) abandon() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.frameWriter != nil {
+		w.frameWriter.Abandon()
+	}
+}

@@ -1,0 +1,80 @@
+package attempt
+
+import (
+	"context"
+	"sync"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/doneitems"
+	"github.com/millrace/millrace/internal/engine/planner"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/source"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/bookmark"
+)
+
+// incrementalValueCache caches an incremental job's new input values between batches. These are the records that the job's
+// bookmark doesn't have yet.
+type incrementalValueCache struct {
+	mu            sync.Mutex
+	contextDigest string // the digest of the context for which the values were read
+	newValues     *bookmarkpb.NewValues
+	// isInputVerified means that the input still had these values; see planner.CheckInput.
+	isInputVerified bool
+}
+
+// loadIncrementalValues returns a lease's records for an incremental job whose planner has picked the new records by their
+// values. For other leases, it returns nil.
+func (r *Runner) loadIncrementalValues(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) ([]processor.Value, error) {
+	draft := job.GetPlan().GetBookmark()
+	leaseRange := lease.GetRange()
+	if !protocol.HasValues(draft) || leaseRange.GetStage() != 1 || len(lease.GetSplits()) == 0 {
+		return nil, nil
+	}
+	entry, _ := r.newValuesByJob.LoadOrStore(job.GetJob(), &incrementalValueCache{})
+	cache := entry.(*incrementalValueCache)
+	cache.mu.Lock()
+	defer cache.mu.Unlock()
+	if cache.newValues == nil || cache.contextDigest != job.GetDigest() {
+		all, err := bookmark.ReadValues(ctx, r.Store, draft)
+		if err != nil {
+			return nil, sink.BookmarkFailure(draft.GetMarker().GetId(), err)
+		}
+		cache.newValues = all
+		cache.contextDigest = job.GetDigest()
+		cache.isInputVerified = false
+	}
+	if !cache.isInputVerified && !isForChangedInput(lease) {
+		if err := planner.CheckInput(ctx, job, planner.Deps{Store: r.Store, Roots: r.DataRoots}); err != nil {
+			return nil, sink.BookmarkFailure(draft.GetMarker().GetId(), err)
+		}
+		cache.isInputVerified = true
+	}
+	return doneitems.Decode(cache.newValues, leaseRange.GetFrom(), leaseRange.GetTo())
+}
+
+// valueRecordFinder is the recordFinder for the records that loadIncrementalValues returns.
+type valueRecordFinder []processor.Value
+
+// Bisect returns the middle of the batch.
+func (list valueRecordFinder) Bisect(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
+	return midpointCut(int64(len(list))), nil
+}
+
+// Each calls f for each record. It passes the file and the offset at which the planner has found the record.
+func (list valueRecordFinder) Each(_ context.Context, _ []*workpb.Split, maxRecordBytes int, f func(source.Record) error) error {
+	for _, v := range list {
+		if err := f(source.Record{
+			File:   v.File,
+			Offset: v.Offset,
+			Start:  v.Record[:min(len(v.Record), maxRecordBytes)],
+			Size:   int64(len(v.Record)),
+		}); err != nil {
+			return err
+		}
+	}
+	return nil
+}

@@ -1,0 +1,261 @@
+package attempt
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// ProgressTracker is the progress of a running attempt. Its zero value is ready.
+type ProgressTracker struct {
+	// OnUrgentProgress is called when a stream wants more slots than before, or when a batch gives up the rest of its
+	// range. It may be nil.
+	OnUrgentProgress func()
+	// Shutdown tells the steps whether the worker is shutting down.
+	Shutdown processor.Shutdown
+
+	recordsRead, bytesRead            atomic.Int64
+	sinkRecords, sinkBytes, sinkFiles atomic.Int64 // results that a stream delivered to its sink
+	rateWaitNanos                     atomic.Int64 // nanoseconds that calls have waited because of the job's rate limit
+	returnedFromPosition              atomic.Int64
+	sawFullDisk                       atomic.Bool // a program has failed while the worker's disk was full
+
+	linkWaitMeter linkwait.Meter
+	callTracker   atomic.Pointer[processor.Calls]   // nil unless the stage makes calls
+	estimator     atomic.Pointer[progressEstimator] // estimates the batch's progress; may be nil
+
+	mu                sync.Mutex
+	inputName         string // the name of the batch's input, for display
+	statusText        string
+	lastStreamStatus  *pb.StreamStatus
+	customCounters    map[string]int64
+	notes             []*pb.Note
+	badRecordSamples  []*pb.BadRecord
+	badRecordCount    int64
+	firstFailedCall   *pb.PythonCall // the failed call of bad[0]; nil if it had none
+	firstFailureTrace string         // the stack trace of that call
+
+	exemptBadRecordCount int64 // the bad records that are failed invocations and don't count against the limit
+	// jobAllowsBadRecords means that the job has --max-bad. Other batches may have used up that allowance already.
+	jobAllowsBadRecords bool
+
+	streamStatusAt time.Time // when the field stream was last set
+
+	programsByPID map[int]*pb.RunningProgram // by process ID
+}
+
+// Snapshot returns the attempt's progress.
+func (p *ProgressTracker) Snapshot(fence *workpb.Fence) *workpb.Progress {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	slow := protocol.Clip(p.callTracker.Load().Report().SlowRecord, protocol.MaxProgressBytes)
+	records := p.recordsRead.Load()
+	bytes := p.bytesRead.Load()
+	var programs []*pb.RunningProgram
+	for _, pid := range slices.Sorted(maps.Keys(p.programsByPID)) {
+		programs = append(programs, p.programsByPID[pid])
+	}
+	return &workpb.Progress{
+		Fence: fence, Records: records, Bytes: bytes, ShareDone: p.estimator.Load().updateFractionDone(records, bytes),
+		Status: p.statusText, SlowRecord: slow, Stream: p.currentStreamStatus(), Input: p.inputName, Call: p.callTracker.Load().Running(),
+		Programs: protocol.ClipPrograms(programs), ReturnedFrom: p.ReturnedFromPosition(), LinkWait: p.linkWaitProto(),
+	}
+}
+
+// ReturnedFromPosition returns the position from which the attempt has given up the rest of its range. It returns 0 if the
+// attempt keeps its whole range.
+func (p *ProgressTracker) ReturnedFromPosition() int64 { return p.returnedFromPosition.Load() }
+
+// RecordEarlyStop is called with an attempt's outcome. If the attempt has stopped early, Ended marks the rest of its range
+// as given up. This matters after a failover: the old leader may have granted these positions to other leases, and
+// the new leader would otherwise drop those leases.
+func (p *ProgressTracker) RecordEarlyStop(o *workpb.Outcome) {
+	if stop := o.GetStop(); stop != nil {
+		p.returnedFromPosition.Store(max(stop.GetAt(), stop.GetFailedTo()))
+	}
+}
+
+func (p *ProgressTracker) addInputRead(records, bytes int64) {
+	p.recordsRead.Add(records)
+	p.bytesRead.Add(bytes)
+}
+
+func (p *ProgressTracker) addSinkDeliveries(c *pb.Counters) {
+	p.sinkRecords.Add(c.GetRecordsOut())
+	p.sinkBytes.Add(c.GetBytesOut())
+	p.sinkFiles.Add(c.GetFilesOut())
+}
+
+func (p *ProgressTracker) setStatus(text string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.statusText = protocol.Clip(text, protocol.MaxProgressBytes)
+}
+
+func (p *ProgressTracker) setRunningProgram(pid int, program *pb.RunningProgram) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if program == nil {
+		delete(p.programsByPID, pid)
+		return
+	}
+	if p.programsByPID == nil {
+		p.programsByPID = map[int]*pb.RunningProgram{}
+	}
+	program.Input = cmp.Or(program.Input, p.inputName)
+	p.programsByPID[pid] = program
+}
+
+func (p *ProgressTracker) setInputName(name string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.inputName = name
+}
+
+func (p *ProgressTracker) setStreamStatus(status *pb.StreamStatus) {
+	p.mu.Lock()
+	grows := status.GetWantedSlots() > max(p.lastStreamStatus.GetWantedSlots(), 1)
+	p.lastStreamStatus = status
+	p.streamStatusAt = time.Now()
+	p.mu.Unlock()
+	if grows && p.OnUrgentProgress != nil {
+		p.OnUrgentProgress()
+	}
+}
+
+// driverStallThreshold is how long a stream's driver may go without updating its status. After that, the driver counts as
+// blocked, for example by a sink that hangs.
+const driverStallThreshold = 5 * time.Second
+
+// currentStreamStatus returns the driver's last status, or nil. If the driver is blocked, the time for which it has been
+// blocked is added to the lag.
+func (p *ProgressTracker) currentStreamStatus() *pb.StreamStatus {
+	age := time.Since(p.streamStatusAt)
+	if p.lastStreamStatus == nil || age < driverStallThreshold {
+		return p.lastStreamStatus
+	}
+	status := proto.CloneOf(p.lastStreamStatus)
+	status.Lag = durationpb.New(status.GetLag().AsDuration() + age)
+	return status
+}
+
+func (p *ProgressTracker) addNote(n *pb.Note) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.notes = note.Gather(p.notes, n)
+}
+
+// addToCustomCounter adds delta to a custom counter. If there are too many counters already, a new name is ignored.
+func (p *ProgressTracker) addToCustomCounter(name string, delta int64) {
+	name = protocol.Clip(name, protocol.MaxCounterNameBytes)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.customCounters == nil {
+		p.customCounters = map[string]int64{}
+	}
+	protocol.AddCounter(p.customCounters, name, delta)
+}
+
+// recordFirstFailedCall saves the failed call and the stack trace of the batch's first bad record. Call it before skip
+// counts the record.
+func (p *ProgressTracker) recordFirstFailedCall(bad *processor.BadRecord) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.badRecordCount == 0 {
+		p.firstFailedCall = bad.Call
+		p.firstFailureTrace = bad.Trace
+	}
+}
+
+// countBadRecord counts a bad record, and returns a failure if the lease's limit is exceeded. Unless atOnce is set, it
+// delays this failure until it has collected protocol.MaxBadRecords records, so that the user sees several at a
+// time.
+func (p *ProgressTracker) countBadRecord(bad *pb.BadRecord, lease *workpb.Lease, failImmediately bool) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.badRecordCount++
+	if len(p.badRecordSamples) < protocol.MaxBadRecords {
+		p.badRecordSamples = append(p.badRecordSamples, bad)
+	}
+	if bad.GetFailedInvocation() && lease.GetMaySkipInvocations() {
+		p.exemptBadRecordCount++
+	} else if limit := lease.GetMaySkip(); uint64(p.badRecordCount) > limit && (failImmediately || p.badRecordCount >= protocol.MaxBadRecords) {
+		return p.badRecordLimitError(limit)
+	}
+	return nil
+}
+
+// checkBadRecordLimit returns a failure if more than limit records were skipped.
+func (p *ProgressTracker) checkBadRecordLimit(limit uint64) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if uint64(p.badRecordCount-p.exemptBadRecordCount) > limit {
+		return p.badRecordLimitError(limit)
+	}
+	return nil
+}
+
+func (p *ProgressTracker) badRecordLimitError(limit uint64) error {
+	place := format.Where(p.badRecordSamples[0].GetFile(), p.badRecordSamples[0].GetOffset())
+	reason := p.badRecordSamples[0].GetReason()
+	f := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.BadRecord.New("place", place, "reason", reason))
+	if limit > 0 || p.jobAllowsBadRecords {
+		records := fmt.Sprint(p.badRecordCount, " are")
+		allowed := fmt.Sprint("only ", limit, " more")
+		if p.badRecordCount == 1 {
+			records = "1 is"
+		}
+		if limit == 0 {
+			allowed = "no more"
+		}
+		cause := note.TooManyBad.New("records", records, "allowed", allowed)
+		f = processor.Fatal("a bad record%s: %s; %s", place, reason, cause.GetText())
+		f.Detail.Notes = []*pb.Note{cause}
+	} else if note.BlamesMemory(reason) {
+		f = processor.Fatal("a record failed%s: %s", place, reason)
+	}
+	f.Detail.BadRecords = p.badRecordSamples
+	f.Detail.Call = p.firstFailedCall
+	f.Detail.Detail = p.firstFailureTrace
+	return f
+}
+
+// skippedRecordsSummary describes the skipped records; nil if there are none.
+func (p *ProgressTracker) skippedRecordsSummary() *pb.Failure {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.badRecordCount == 0 {
+		return nil
+	}
+	return &pb.Failure{Message: fmt.Sprintf("%d bad records were skipped", p.badRecordCount), ExitStatus: -1, BadRecords: p.badRecordSamples}
+}
+
+// fillCounters adds the counts of the input and the job's custom counters to c, which may be nil.
+func (p *ProgressTracker) fillCounters(c *pb.Counters) *pb.Counters {
+	if c == nil {
+		c = &pb.Counters{}
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	c.RecordsIn = p.recordsRead.Load()
+	c.BytesIn = p.bytesRead.Load()
+	c.RecordsSkipped = p.badRecordCount
+	c.Custom = maps.Clone(p.customCounters)
+	c.Notes = slices.Clone(p.notes)
+	return c
+}

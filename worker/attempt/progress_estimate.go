@@ -1,0 +1,110 @@
+package attempt
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+const (
+	// maxProgressFraction is the highest progress that a running batch reports, as a fraction.
+	maxProgressFraction = 0.99
+	// readAheadBytes is how many bytes a step may have read but not yet processed. It doesn't apply to a step that
+	// counts its calls.
+	readAheadBytes = 1 << 20
+)
+
+// progressEstimator estimates what fraction of a batch is done.
+type progressEstimator struct {
+	// The size of the input. rows is the number of records, if known. plain is the size of the uncompressed files
+	// in bytes, and packed is the size of the compressed files.
+	totalRows, uncompressedBytes, compressedBytes int64
+	compressedBytesRead                           atomic.Int64 // the bytes read so far from the compressed files
+	readAheadBytes                                int64        // bytes that may be read but not yet processed; see readAheadBytes
+	// recordsWritten counts the output records if the step is a query over the whole input. Otherwise it is nil.
+	recordsWritten *atomic.Int64
+
+	mu              sync.Mutex
+	stepEstimate    func() float64 // the step's own estimate; see processor.Attempt.Track
+	highestFraction float64
+}
+
+// addProgressEstimator adds a gauge that estimates a batch's progress, if the coordinator can't infer the progress from the
+// bytes read. This applies to a stage's only batch, and to a batch of whole compressed files. It returns the
+// context for the steps.
+func (b *batchRun) addProgressEstimator(ctx context.Context, in processor.Input) context.Context {
+	isWholeCompressedFile := func(p processor.Part) bool { return p.Compressed && p.Whole && b.job.GetStage().GetCalls() == nil }
+	if !b.stepAttempt.OnlyBatch && !slices.ContainsFunc(in.Parts, isWholeCompressedFile) {
+		return ctx
+	}
+	estimator := &progressEstimator{}
+	stage := b.job.GetStage()
+	for _, p := range in.Parts {
+		estimator.totalRows += p.Rows + max(p.ToRow-p.FromRow, 0)
+		if p.Compressed {
+			estimator.compressedBytes += p.Bytes
+		} else {
+			estimator.uncompressedBytes += p.Bytes
+		}
+	}
+	if stage.GetCalls() == nil {
+		estimator.readAheadBytes = readAheadBytes
+	}
+	if b.stepAttempt.OnlyBatch && slices.ContainsFunc(stage.GetSteps(), func(s *workpb.Step) bool { return s.GetSql() != nil }) {
+		estimator.recordsWritten = &b.outputCounter.recordCount
+		estimator.readAheadBytes = 0
+	}
+	b.stepAttempt.Track = estimator.setStepEstimate
+	b.progress.estimator.Store(estimator)
+	return source.CountStored(ctx, &estimator.compressedBytesRead)
+}
+
+func (e *progressEstimator) setStepEstimate(estimate func() float64) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.stepEstimate = estimate
+}
+
+// updateFractionDone estimates what fraction of the batch is done, from the records and bytes that were read. The estimate
+// never decreases. A nil gauge returns 0.
+func (e *progressEstimator) updateFractionDone(records, bytes int64) float32 {
+	if e == nil {
+		return 0
+	}
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	fraction := e.fractionRead(records, bytes)
+	if e.stepEstimate != nil {
+		fraction = e.stepEstimate()
+		records = int64(fraction * float64(e.totalRows))
+	}
+	// Take the output into account too, because a window function or a sort does about half of its work after the
+	// last read.
+	if e.recordsWritten != nil {
+		fraction *= (1 + clampedRatio(e.recordsWritten.Load(), float64(records))) / 2
+	}
+	e.highestFraction = min(max(e.highestFraction, fraction), maxProgressFraction)
+	return float32(e.highestFraction)
+}
+
+func (e *progressEstimator) fractionRead(records, bytes int64) float64 {
+	if e.totalRows > 0 {
+		return clampedRatio(records, float64(e.totalRows))
+	}
+	// Steps count decompressed bytes, so cap their count at the bytes actually read from the files.
+	bytes = min(bytes, e.uncompressedBytes+e.compressedBytesRead.Load())
+	return clampedRatio(bytes-e.readAheadBytes, float64(e.uncompressedBytes+e.compressedBytes))
+}
+
+// clampedRatio returns part divided by whole, clamped to the range from 0 to 1.
+func clampedRatio(part int64, whole float64) float64 {
+	if part <= 0 || whole <= 0 {
+		return 0
+	}
+	return min(float64(part)/whole, 1)
+}

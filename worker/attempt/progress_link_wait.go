@@ -1,0 +1,25 @@
+package attempt
+
+import (
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/millrace/millrace/internal/base/linkwait"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+var linkToProto = map[linkwait.Link]workpb.Link{
+	linkwait.Coordinator: workpb.Link_LINK_COORDINATOR,
+	linkwait.Store:       workpb.Link_LINK_STORE,
+	linkwait.Origin:      workpb.Link_LINK_ORIGIN,
+	linkwait.Bucket:      workpb.Link_LINK_BUCKET,
+	linkwait.Worker:      workpb.Link_LINK_WORKER,
+}
+
+// linkWaitProto returns how long the attempt has waited for network links so far, or nil if it hasn't waited.
+func (p *ProgressTracker) linkWaitProto() *workpb.LinkWait {
+	waited, link := p.linkWaitMeter.Waited()
+	if waited == 0 {
+		return nil
+	}
+	return &workpb.LinkWait{Time: durationpb.New(waited), Link: linkToProto[link]}
+}

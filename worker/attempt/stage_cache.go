@@ -1,0 +1,167 @@
+package attempt
+
+import (
+	"errors"
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/engine/exchange"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// stageCache caches the steps of stages between batches, since some steps are expensive to make.
+type stageCache struct {
+	mu         sync.Mutex
+	openStages map[stageKey]*cachedStage
+	// jobByClosingStage contains the stages whose steps are being closed, each with its job.
+	jobByClosingStage map[*cachedStage]uint64
+}
+
+// stageKey identifies a cached list of steps: either a stage's own steps, or the steps that merge the stage's
+// outputs.
+type stageKey struct {
+	job           uint64
+	contextDigest string
+	isMerge       bool
+}
+
+// cachedStage is the state that the batches of a stage share.
+type cachedStage struct {
+	stepChain            []chain.Link
+	sourceReader         *source.Reader // the source's reader, shared only if the job has no uploads
+	upstreamReader       exchange.Reader
+	instantFailureStreak atomic.Int64  // consecutive records whose calls all failed instantly; see CallRules
+	stageNumber          uint32        // the stage's number in the plan
+	activeAttemptCount   int           // the number of running attempts
+	closeWhenIdle        bool          // the stage closes when its last attempt returns
+	keepsProcessesWarm   bool          // its processes keep running until the coordinator ends the stage
+	closed               chan struct{} // set when the stage begins to close, and closed when it has
+}
+
+// canCloseEarly reports whether the stage's steps may be closed early, because no attempt uses them and they keep no
+// processes.
+func (s *cachedStage) canCloseEarly() bool { return s.activeAttemptCount == 0 && !s.keepsProcessesWarm }
+
+// acquireStage finds or makes the steps that a lease runs. The caller must release the result. If the plan is a graph,
+// the method also closes the job's other idle stages. A graph may have many stages, and each of them may keep
+// tables and indexes in memory.
+func (r *Runner) acquireStage(lease *workpb.Lease, job *workpb.JobContext) (*cachedStage, error) {
+	number := lease.GetRange().GetStage()
+	found, err := r.acquireCachedStage(job, lease.GetKind(), number)
+	if err == nil && len(job.GetStage().GetReads()) > 0 {
+		r.stageCache.endMatching(func(key stageKey, s *cachedStage) bool {
+			return key.job == job.GetJob() && s.stageNumber != number && s.canCloseEarly()
+		})
+	}
+	return found, err
+}
+
+func (r *Runner) acquireCachedStage(job *workpb.JobContext, kind pb.LeaseKind, number uint32) (*cachedStage, error) {
+	s := &r.stageCache
+	key := stageKey{job.GetJob(), job.GetDigest(), kind == pb.LeaseKind_LEASE_KIND_MERGE}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.openStages[key] == nil {
+		links, err := r.buildStepChain(job, key.isMerge)
+		if err != nil {
+			return nil, err
+		}
+		s.openStages[key] = &cachedStage{stepChain: links, sourceReader: r.newSourceReader(job, nil), keepsProcessesWarm: !key.isMerge && needs.Of(job.GetStage()).Warm > 0}
+	}
+	found := s.openStages[key]
+	found.stageNumber = number
+	found.activeAttemptCount++
+	found.closeWhenIdle = endsLoopRound(job.GetStage())
+	return found, nil
+}
+
+// endsLoopRound reports whether a stage ends a round of a loop. The steps of such a stage contain the round's number,
+// so they can't be reused for another batch.
+func endsLoopRound(stage *workpb.StagePlan) bool {
+	return slices.ContainsFunc(stage.GetSteps(), func(s *workpb.Step) bool { return s.GetRepeat() != nil })
+}
+
+func (s *stageCache) release(used *cachedStage) {
+	s.mu.Lock()
+	used.activeAttemptCount--
+	ended := used.closeWhenIdle
+	s.mu.Unlock()
+	if ended {
+		s.endMatching(func(_ stageKey, open *cachedStage) bool { return open.closeWhenIdle })
+	}
+}
+
+// EndStage closes the steps of a stage that is done, which ends their processes.
+func (r *Runner) EndStage(job uint64, number uint32) {
+	r.stageCache.endMatching(func(key stageKey, s *cachedStage) bool { return key.job == job && s.stageNumber == number })
+}
+
+// endMatching closes the stages that match. A stage that is in use closes when its last attempt returns.
+func (s *stageCache) endMatching(match func(stageKey, *cachedStage) bool) {
+	err := s.closeMatching(func(key stageKey, open *cachedStage) bool {
+		open.closeWhenIdle = open.closeWhenIdle || match(key, open)
+		return open.closeWhenIdle && open.activeAttemptCount == 0
+	})
+	if err != nil {
+		slog.Warn("a finished stage could not be closed", "error", err)
+	}
+}
+
+// buildStepChain makes the steps of a stage, or the step that merges its outputs.
+func (r *Runner) buildStepChain(job *workpb.JobContext, merge bool) ([]chain.Link, error) {
+	stage := job.GetStage()
+	steps := stage.GetSteps()
+	if merge && stage.GetCombine() == nil {
+		return nil, processor.Fatal("stage %s has nothing to merge its outputs with", stage.GetName())
+	} else if merge {
+		steps = []*workpb.Step{stage.GetCombine()}
+	}
+	links, err := chain.New(steps, func(step *workpb.Step) (processor.Step, error) { return r.NewStep(job, step) })
+	if err != nil {
+		return nil, errors.Join(err, chain.Close(links))
+	}
+	return links, nil
+}
+
+// closeMatching closes the stages for which the function ended returns true. It releases the mutex first, so that other
+// attempts can start meanwhile.
+func (s *stageCache) closeMatching(shouldClose func(stageKey, *cachedStage) bool) error {
+	var links []chain.Link
+	closed := make(chan struct{})
+	defer close(closed)
+	s.mu.Lock()
+	for key, open := range s.openStages {
+		if shouldClose(key, open) {
+			delete(s.openStages, key)
+			open.closed = closed
+			s.jobByClosingStage[open] = key.job
+			links = append(links, open.stepChain...)
+		}
+	}
+	s.mu.Unlock()
+	err := chain.Close(links)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	maps.DeleteFunc(s.jobByClosingStage, func(x *cachedStage, _ uint64) bool { return x.closed == closed })
+	return err
+}
+
+// awaitClosingStages waits for the stages of a job that other goroutines are closing.
+func (s *stageCache) awaitClosingStages(job uint64) {
+	s.mu.Lock()
+	closing := maps.Clone(s.jobByClosingStage)
+	s.mu.Unlock()
+	for stage, closingJob := range closing {
+		if closingJob == job {
+			<-stage.closed
+		}
+	}
+}

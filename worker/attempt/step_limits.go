@@ -1,0 +1,126 @@
+package attempt
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// WithStepLimits wraps the step of a program or a function, so that the step obeys its rate limit. The wrapper also
+// enforces the step's timeout, unless the lease, the stream or the step itself already does. The parameter cores
+// is the default concurrency.
+func WithStepLimits(step processor.Step, planned *workpb.Step, job *workpb.JobContext, cores int) processor.Step {
+	stepNumber := planned.GetJobStage()
+	if stepNumber == 0 {
+		return step
+	}
+	allLimits := jobspec.AllLimits(job.GetSpec())
+	stage := job.GetStage()
+	stepLimits := allLimits.OfStep(planned)
+	if stepLimits.GetRate() != nil {
+		step = attemptOverrideStep{step, func(a *processor.Attempt) {
+			if a.PermitStep != nil {
+				a.Permit = func(ctx context.Context) error { return a.PermitStep(ctx, stepNumber) }
+			}
+		}}
+	}
+	leaseIsTimed := allLimits.OfBatches(stage).GetTimeout() != nil && !stage.GetCalls().GetTimed()
+	isTimed := leaseIsTimed || jobspec.TimesItsCalls(planned) || stage.GetCut().GetSerial()
+	if stepLimits.GetTimeout() != nil && !isTimed {
+		step = timeLimitedStep{step, stepNumber, stepLimits.GetTimeout().AsDuration(), hasOneInvocationPerBatch(stage)}
+	}
+	if !allLimits.Uneven(stage) {
+		return step
+	}
+	if jobspec.SharesProcess(planned.GetPython()) {
+		cores = jobspec.DefaultSharedCalls
+	}
+	return concurrencyLimitedStep{step, make(chan struct{}, cmp.Or(int(stepLimits.GetConcurrency()), cores))}
+}
+
+// hasOneInvocationPerBatch reports whether each batch of a stage is one invocation of its programs. A timeout of the batch then counts as
+// a failed invocation.
+func hasOneInvocationPerBatch(stage *workpb.StagePlan) bool {
+	return stage.GetInvocations().GetOfItems() || stage.GetInvocations() != nil && stage.GetCalls() == nil
+}
+
+// concurrencyLimitedStep wraps a step, and limits how many batches run that step at once. All batches enter their steps in the
+// same order, so they can't deadlock.
+type concurrencyLimitedStep struct {
+	processor.Step
+	semaphore chan struct{}
+}
+
+// Run waits for its turn, and runs the step.
+func (s concurrencyLimitedStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	select {
+	case s.semaphore <- struct{}{}:
+		defer func() { <-s.semaphore }()
+		return s.Step.Run(ctx, a, in, out)
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+}
+
+var errStepTimeout = errors.New("the step ran too long")
+
+// timeLimitedStep is a step with a time limit for each batch.
+type timeLimitedStep struct {
+	processor.Step
+	stepNumber   uint32
+	timeout      time.Duration
+	isInvocation bool
+}
+
+// Run runs the step, and stops it at its time limit.
+func (s timeLimitedStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	timeoutFailure := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME, "step %d ran longer than the %v allowed (raise its --timeout)", s.stepNumber, s.timeout)
+	ctx, stop := awake.WithTimeout(ctx, s.timeout, errStepTimeout)
+	defer stop()
+	err := s.Step.Run(ctx, a, in, out)
+	if err == nil || !errors.Is(context.Cause(ctx), errStepTimeout) {
+		return err
+	}
+	// Keep the last messages that the killed program has printed.
+	if killed, ok := errors.AsType[*processor.Failure](err); ok {
+		timeoutFailure.Detail.Detail = killed.Detail.GetDetail()
+		timeoutFailure.Detail.Output = killed.Detail.GetOutput()
+	}
+	timeoutFailure.Detail.FailedInvocation = s.isInvocation
+	return timeoutFailure.TimedOut(s.timeout)
+}
+
+// withPerStepCallRules returns a copy of links in which each program and function has its own timeout and retries. Without
+// this, all steps would use the attempt's settings, which come from the first step that makes calls.
+func (c *callBatchRun) withPerStepCallRules(links []chain.Link, all jobspec.StepLimits) []chain.Link {
+	stage := c.job.GetStage()
+	first := all.OfCalls(stage)
+	links = slices.Clone(links)
+	for i, step := range stage.GetSteps() {
+		stepLimits := all.OfStep(step)
+		if step.GetJobStage() == 0 || stepLimits == first {
+			continue
+		}
+		retries := c.stepAttempt.Calls.Rules().Retries
+		if isInvocation := step.GetCommand() != nil; !jobspec.SameRetries(stepLimits, first) || isInvocation != protocol.CallsProgram(stage) {
+			retries = int(jobspec.CallRetries(stepLimits.Retries, isInvocation))
+		}
+		links[i].Step = attemptOverrideStep{
+			links[i].Step,
+			func(a *processor.Attempt) {
+				a.Calls = a.Calls.WithLimits(retries, stepLimits.GetTimeout().AsDuration())
+			},
+		}
+	}
+	return links
+}

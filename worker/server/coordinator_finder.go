@@ -1,0 +1,235 @@
+package server
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"log/slog"
+	"maps"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/resolver"
+	"google.golang.org/grpc/resolver/manual"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	"github.com/millrace/millrace/worker/agent"
+)
+
+// Connection settings.
+const (
+	// minDialBackoff and maxDialBackoff bound the backoff after a failed dial. They are short, so that a
+	// restarted coordinator is found quickly.
+	minDialBackoff, maxDialBackoff = 50 * time.Millisecond, time.Second
+	// dialTimeout is the dial timeout.
+	dialTimeout = 3 * time.Second
+	// keepaliveInterval is the idle time before a keepalive ping, and keepaliveTimeout is the ping's timeout. The timeout is
+	// long, because the ping may wait behind an upload. This does no harm, because the session's heartbeats detect
+	// a silent coordinator sooner.
+	keepaliveInterval, keepaliveTimeout = 10 * time.Second, 30 * time.Second
+	// http2WindowBytes is the HTTP/2 flow-control window.
+	http2WindowBytes = 4 << 20
+)
+
+// coordinatorFinder tracks the coordinators' addresses, which come from gossip or from the worker's token.
+type coordinatorFinder struct {
+	log             *slog.Logger
+	creds           credentials.TransportCredentials
+	activityTracker agent.ActivityTracker
+	dialOptions     []grpc.DialOption
+	tokenAddresses  func() []string
+	isTunneled      bool
+
+	joinAddresses   func() []netip.AddrPort // the resolved addresses of Config.JoinAddrs
+	hasJoinedGossip func() bool             // see gossip.Gossip.Joined
+	onHomeChanged   func(HomeCluster)       // may be nil
+
+	mu            sync.Mutex
+	gossipMembers map[memberKey]gossip.Member
+	home          HomeCluster
+	// redirectedLeader is the leader that a coordinator at a home address has named since the last attach.
+	redirectedLeader string
+	// dialedNameByRemote maps the remote address of a connection to the host name and port by which it was dialed.
+	dialedNameByRemote map[string]string
+}
+
+// memberKey identifies a gossip member.
+type memberKey struct {
+	name        string
+	incarnation uint64
+}
+
+func newCoordinatorFinder(creds credentials.TransportCredentials, tokenAddresses func() []string, log *slog.Logger) *coordinatorFinder {
+	c := &coordinatorFinder{
+		log: log, creds: creds, tokenAddresses: tokenAddresses,
+		joinAddresses: func() []netip.AddrPort { return nil }, hasJoinedGossip: func() bool { return true },
+		gossipMembers: map[memberKey]gossip.Member{}, dialedNameByRemote: map[string]string{},
+	}
+	c.dialOptions = []grpc.DialOption{
+		grpc.WithContextDialer(c.dialTCP),
+		grpc.WithDisableServiceConfig(),
+		grpc.WithConnectParams(grpc.ConnectParams{
+			Backoff:           backoff.Config{BaseDelay: minDialBackoff, Multiplier: 1.6, Jitter: 0.2, MaxDelay: maxDialBackoff},
+			MinConnectTimeout: dialTimeout,
+		}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveInterval, Timeout: keepaliveTimeout, PermitWithoutStream: true}),
+		grpc.WithStaticStreamWindowSize(http2WindowBytes), grpc.WithStaticConnWindowSize(http2WindowBytes),
+		grpc.WithIdleTimeout(0),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxCallSendMsgSize(protocol.MaxMessageBytes)),
+	}
+	return c
+}
+
+// dialTCP connects directly to an address. Unlike gRPC's own dialer, it ignores https_proxy, which is meant for
+// traffic that leaves the cluster.
+func (c *coordinatorFinder) dialTCP(ctx context.Context, address string) (net.Conn, error) {
+	dialer := net.Dialer{KeepAlive: -1} // gRPC sends its own keepalive pings
+	conn, err := dialer.DialContext(ctx, "tcp", address)
+	if err == nil && conn.RemoteAddr().String() != address {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.dialedNameByRemote[conn.RemoteAddr().String()] = address
+	}
+	return conn, err
+}
+
+// tunnelPlaceholderAddress is a placeholder address. It lets the other end of a tunnel choose the coordinator.
+const tunnelPlaceholderAddress = "ssh"
+
+// useTunnel makes all connections go through a tunnel.
+func (c *coordinatorFinder) useTunnel(dial func(context.Context, string) (net.Conn, error)) {
+	c.isTunneled, c.dialOptions = true, append(c.dialOptions, grpc.WithContextDialer(dial))
+}
+
+// dialAnyCoordinator connects to the first coordinator that answers. It tries address first, if given, and then
+// the known coordinators.
+func (c *coordinatorFinder) dialAnyCoordinator(address string) (agent.Conn, error) {
+	addresses := c.candidateAddresses()
+	if address != "" {
+		addresses = append([]string{address}, addresses...)
+	}
+	if len(addresses) == 0 {
+		return nil, rpc.Errorf(api.Unavailable, "no coordinator is known yet")
+	}
+	return c.dialAddresses(addresses...)
+}
+
+// dialAddresses connects to the first of the addresses that answers.
+func (c *coordinatorFinder) dialAddresses(addresses ...string) (agent.Conn, error) {
+	state := resolver.State{}
+	for _, address := range addresses {
+		state.Addresses = append(state.Addresses, resolver.Address{Addr: address})
+	}
+	r := manual.NewBuilderWithScheme("millrace")
+	r.InitialState(state)
+	return c.activityTracker.NewClient(r.Scheme()+":///coordinators", c.creds, append(slices.Clone(c.dialOptions), grpc.WithResolvers(r))...)
+}
+
+// recordGossipMember records a gossip update, and reports whether the member is a new leader of the worker's cluster.
+func (c *coordinatorFinder) recordGossipMember(m gossip.Member) (isNewLeader bool) {
+	if m.Role != gossip.Coordinator {
+		return false
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	key := memberKey{m.Name, m.Incarnation}
+	before, known := c.gossipMembers[key]
+	if m.State == gossip.Left || m.State == gossip.Unknown {
+		delete(c.gossipMembers, key)
+		return false
+	}
+	c.gossipMembers[key] = m
+	if !known && m.State == gossip.Alive {
+		c.log.Info("coordinator found", "name", m.Name, "addresses", m.Addresses, "version", m.Version)
+	}
+	if m.State != gossip.Alive || m.Term <= before.Term {
+		return false
+	}
+	foreign := leadsOtherLog(m, c.homeLogName())
+	if foreign {
+		c.log.Warn("a coordinator uses a different store; the worker attaches to it only if it replaces the worker's own coordinator at the same address",
+			"name", m.Name, "addresses", m.Addresses)
+	}
+	return !foreign
+}
+
+// candidateAddresses returns the addresses to dial, best first: the live leaders of the worker's log, the home addresses, and
+// then all other coordinators except the leaders of other logs. Coordinators that gossip considers dead are included,
+// because gossip may be wrong. The home addresses come in random order. With a fixed order, the worker might keep
+// asking a standby that knows no reachable leader.
+func (c *coordinatorFinder) candidateAddresses() []string {
+	if c.isTunneled {
+		return []string{tunnelPlaceholderAddress}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	homeLog := c.homeLogName()
+	if homeLog == (gossip.LogName{}) && !c.hasJoinedGossip() {
+		// Whatever gossip has reported so far may come from another cluster.
+		return shuffleInPlace(c.homeAddresses())
+	}
+	var leaders, others, addresses []string
+	for _, m := range c.membersByPreference() {
+		switch {
+		case isLiveLeader(m) && m.Log == homeLog:
+			leaders = slices.Concat(leaders, m.Addresses, shuffleInPlace(c.addressesViaJoinHosts(m)))
+		case !leadsOtherLog(m, homeLog):
+			others = append(others, m.Addresses...)
+		}
+	}
+	for _, address := range slices.Concat(leaders, shuffleInPlace(c.homeAddresses()), others) {
+		if !slices.Contains(addresses, address) {
+			addresses = append(addresses, address)
+		}
+	}
+	return addresses
+}
+
+// membersByPreference returns the live coordinators and then the dead ones. In each group, leaders come before standbys, and the
+// leaders of one log are ordered by descending term.
+func (c *coordinatorFinder) membersByPreference() []gossip.Member {
+	return slices.SortedFunc(maps.Values(c.gossipMembers), func(a, b gossip.Member) int {
+		if dead := a.State == gossip.Dead; dead != (b.State == gossip.Dead) {
+			return map[bool]int{true: 1, false: -1}[dead]
+		}
+		return cmp.Or(bytes.Compare(b.Log[:], a.Log[:]), cmp.Compare(b.Term, a.Term), strings.Compare(a.Name, b.Name))
+	})
+}
+
+// addressesViaJoinHosts returns the hosts of Config.JoinAddrs that may be a coordinator's, each with the coordinator's advertised
+// port. A machine on several networks advertises only one of its addresses, which the worker may be unable to reach.
+// Gossip doesn't report which member has answered at a joined address, so a host qualifies if the gossip port
+// matches and no other coordinator advertises that address.
+func (c *coordinatorFinder) addressesViaJoinHosts(m gossip.Member) (addresses []string) {
+	advertised, err := netip.ParseAddrPort(m.Gossip)
+	if err != nil || len(m.Addresses) == 0 {
+		return nil
+	}
+	_, port, _ := net.SplitHostPort(m.Addresses[0])
+	members := c.membersByPreference()
+	for _, seed := range c.joinAddresses() {
+		taken := slices.ContainsFunc(members, func(other gossip.Member) bool { return other.Gossip == seed.String() })
+		if seed == advertised || seed.Port() == advertised.Port() && !taken {
+			addresses = append(addresses, net.JoinHostPort(seed.Addr().String(), port))
+		}
+	}
+	return addresses
+}
+
+// shuffleInPlace shuffles a list in place, and returns it.
+func shuffleInPlace(list []string) []string {
+	rand.Shuffle(len(list), func(i, k int) { list[i], list[k] = list[k], list[i] })
+	return list
+}

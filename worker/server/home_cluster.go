@@ -1,0 +1,118 @@
+package server
+
+import (
+	"cmp"
+	"net/netip"
+	"slices"
+
+	"github.com/millrace/millrace/internal/cluster/gossip"
+)
+
+// The member lists of two clusters mix when one reuses a gossip address of the other, so a coordinator that gossip
+// reports may belong to another cluster. A worker therefore remembers the name of its cluster's log, and requires
+// that log when it attaches. The leader of another log refuses the session, and the worker keeps its leases.
+//
+// However, a coordinator that restarts with an empty store also has another log, and must get its workers back. So the
+// worker waives the requirement at its home addresses: those that it was given, those at which it has attached, and
+// that of the leader to which one of these redirects it. Because these addresses can be reused too, the requirement
+// stays in force while gossip reports a live leader of the worker's log elsewhere.
+//
+// The exported methods in this file implement agent.AttachPolicy. The others require the caller to hold c.mu.
+
+// HomeCluster is what a worker remembers about its cluster. It is zero until the worker has attached.
+type HomeCluster struct {
+	// Log is the name of the cluster's log.
+	Log gossip.LogName
+	// Addresses are the coordinators' addresses at which the worker has attached, with the latest last.
+	Addresses []string
+}
+
+// maxHomeAddresses limits Home.Addresses, since a coordinator in a container may move at every restart. The limit is
+// low because each unreachable address delays a dial by a quarter of a second.
+const maxHomeAddresses = 4
+
+// RequiredLog implements agent.AttachPolicy.
+func (c *coordinatorFinder) RequiredLog(remote string) []byte {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	homeLog := c.homeLogName()
+	if homeLog == (gossip.LogName{}) || c.acceptsAnyLog(remote) {
+		return nil
+	}
+	return homeLog[:]
+}
+
+// RecordRedirect implements agent.AttachPolicy.
+func (c *coordinatorFinder) RecordRedirect(remote, leader string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.acceptsAnyLog(remote) {
+		c.redirectedLeader = leader
+	}
+}
+
+// RecordAttach implements agent.AttachPolicy.
+func (c *coordinatorFinder) RecordAttach(remote string, log []byte) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	address := cmp.Or(c.dialedNameByRemote[remote], remote)
+	addresses := append(slices.DeleteFunc(slices.Clone(c.home.Addresses), func(a string) bool { return a == address }), address)
+	c.home = HomeCluster{Addresses: addresses[max(0, len(addresses)-maxHomeAddresses):]}
+	copy(c.home.Log[:], log)
+	c.redirectedLeader = ""
+	if c.onHomeChanged != nil {
+		c.onHomeChanged(c.home)
+	}
+}
+
+// acceptsAnyLog reports whether the coordinator at a remote address may move the worker to another log.
+func (c *coordinatorFinder) acceptsAnyLog(remote string) bool {
+	isRemote := func(address string) bool { return address == remote || address == c.dialedNameByRemote[remote] }
+	for _, m := range c.gossipMembers {
+		if isLiveLeader(m) && m.Log == c.home.Log && !slices.ContainsFunc(m.Addresses, isRemote) {
+			return false
+		}
+	}
+	return slices.ContainsFunc(c.homeAddresses(), isRemote)
+}
+
+// homeAddresses returns the worker's home addresses, possibly with duplicates.
+func (c *coordinatorFinder) homeAddresses() []string {
+	addresses := slices.Concat(c.home.Addresses, c.tokenAddresses())
+	if c.redirectedLeader != "" {
+		addresses = append(addresses, c.redirectedLeader)
+	}
+	for _, m := range c.gossipMembers {
+		addresses = append(addresses, c.addressesViaJoinHosts(m)...)
+		if c.isJoinOrRedirectTarget(m) {
+			addresses = append(addresses, m.Addresses...)
+		}
+	}
+	return addresses
+}
+
+// isJoinOrRedirectTarget reports whether Config.JoinAddrs, or a redirect from a home address, names a coordinator.
+func (c *coordinatorFinder) isJoinOrRedirectTarget(m gossip.Member) bool {
+	address, _ := netip.ParseAddrPort(m.Gossip)
+	return slices.Contains(c.joinAddresses(), address) || slices.Contains(m.Addresses, c.redirectedLeader)
+}
+
+// homeLogName returns the log of the worker's cluster. Before the first attach, this is the log of the leader that the
+// worker has joined, or zero if there is none.
+func (c *coordinatorFinder) homeLogName() gossip.LogName {
+	if c.home.Log == (gossip.LogName{}) {
+		for _, m := range c.membersByPreference() {
+			if m.Term > 0 && c.isJoinOrRedirectTarget(m) {
+				return m.Log
+			}
+		}
+	}
+	return c.home.Log
+}
+
+func isLiveLeader(m gossip.Member) bool { return m.Term > 0 && m.State != gossip.Dead }
+
+// leadsOtherLog reports whether a member leads a log other than own. It is false while own is unknown.
+func leadsOtherLog(m gossip.Member, homeLog gossip.LogName) bool {
+	return m.Term > 0 && homeLog != gossip.LogName{} && m.Log != homeLog
+}

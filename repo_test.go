@@ -267,9 +267,9 @@ func TestLibrariesLeaveTheProcessAlone(t *testing.T) {
 	intrusive := []string{"net/http/pprof", "expvar", "google.golang.org/grpc/encoding/gzip"}
 	forbidden := regexp.MustCompile(`^(os\.(Args|Exit|Chdir|Setenv|Unsetenv)|(signal|flag|grpclog)\.\w+|(debug|slog|log|otel|runtime)\.Set\w+|` +
 		`(syscall|unix)\.(Setrlimit|Umask|Prctl)|(compress|encoding|resolver|balancer|arrow)\.Register\w*|http\.(Handle|HandleFunc|DefaultServeMux)|` +
-		`duckdb\.(ReturnMemory|SetCeiling)|supervisor\.(Run|Join))$`)
+		`duckdb\.(ReturnMemory|SetCeiling)|supervisor\.(Run|AttachChild))$`)
 	exempt := []string{
-		"internal/cluster/supervisor/",                            // only supervisor.Run and supervisor.Join lead here
+		"internal/cluster/supervisor/",                            // only supervisor.Run and supervisor.AttachChild lead here
 		"internal/client/pool/ssh/tunnel.go",                      // only `millrace worker` opens a tunnel
 		"internal/engine/processors/command/box/sockets_linux.go", // restricts only a thread of its own
 	}

@@ -43,12 +43,12 @@ func TestTLS_RequiresCoordinatorRoleAndTrustedCA(t *testing.T) {
 	addr, keys, stop := startCoordinatorWithTLS()
 	defer stop()
 	otherKeys := t.TempDir()
-	must.Do(identity.MakeCA(otherKeys, time.Hour))
+	must.Do(identity.CreateCA(otherKeys, time.Hour))
 	issueCertificate(otherKeys, identity.Client)
 	// This server's certificate has the right host name but the wrong role. A client that checked only the host
 	// name would accept it.
-	worker := must.Get(identity.Issue(keys, "impostor", []identity.Role{identity.Worker}, []string{"127.0.0.1"}, time.Hour))
-	impostor := serve(t, grpc.Creds(must.Get(identity.Open(worker)).ServerCredentials()))
+	worker := must.Get(identity.IssueCertificate(keys, "impostor", []identity.Role{identity.Worker}, []string{"127.0.0.1"}, time.Hour))
+	impostor := serve(t, grpc.Creds(must.Get(identity.OpenReloader(worker)).ServerCredentials()))
 
 	if user, err := submit(t, addr, api.WithPKI(keys, "client")); err != nil || user != "client" {
 		t.Errorf("got the user %q and the error %v", user, err)
@@ -71,7 +71,7 @@ func TestTLS_RequiresCoordinatorRoleAndTrustedCA(t *testing.T) {
 
 func TestTLS_DialReportsUnusableFiles(t *testing.T) {
 	keys := t.TempDir()
-	must.Do(identity.MakeCA(keys, time.Hour))
+	must.Do(identity.CreateCA(keys, time.Hour))
 	client, operator := issueCertificate(keys, identity.Client), issueCertificate(keys, identity.Operator)
 	for want, option := range map[string]api.DialOption{
 		"set Cert, Key and CA":       api.WithTLS(api.TLSFiles{CA: client.CA}),

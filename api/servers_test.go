@@ -29,7 +29,7 @@ func startCluster() (client *api.Client, stop func()) {
 // with the name "client". The coordinator's own certificate contains no host name.
 func startCoordinatorWithTLS() (addr, keyFolder string, stop func()) {
 	keyFolder = must.Get(os.MkdirTemp("", "millrace-example-"))
-	must.Do(identity.MakeCA(keyFolder, time.Hour))
+	must.Do(identity.CreateCA(keyFolder, time.Hour))
 	issueCertificate(keyFolder, identity.Client)
 	must.Do(os.WriteFile(filepath.Join(keyFolder, "lease.key"), []byte(gossip.NewKey()), 0o600))
 	s := must.Get(server.New(server.Config{ListenAddr: "127.0.0.1:0", TLS: issueCertificate(keyFolder, identity.Coordinator), Logger: slog.New(slog.DiscardHandler)}))
@@ -44,5 +44,5 @@ func startCoordinatorWithTLS() (addr, keyFolder string, stop func()) {
 
 // issueCertificate creates a certificate for a role, and uses the role as the certificate's name.
 func issueCertificate(keyFolder string, role identity.Role) identity.Files {
-	return must.Get(identity.Issue(keyFolder, string(role), []identity.Role{role}, nil, time.Hour))
+	return must.Get(identity.IssueCertificate(keyFolder, string(role), []identity.Role{role}, nil, time.Hour))
 }

@@ -52,7 +52,7 @@ func ownershipFromSettings(s *facts.Settings) ownership { return ownership{s.Use
 
 // allows reports whether the caller may perform an action on a job. Without TLS, every caller may.
 func (a Access) allows(ctx context.Context, owner ownership, act jobAction) bool {
-	caller, secured := identity.PeerOf(ctx)
+	caller, secured := identity.PeerFromContext(ctx)
 	switch {
 	case !secured, a == AccessAll, caller.Has(identity.Operator), caller.Name == owner.user:
 		return true
@@ -85,7 +85,7 @@ func (l *leader) authorizeJob(ctx context.Context, id model.JobID, act jobAction
 // identifySubmitter returns the owner of a new job. The user name comes from the client's certificate, or from the request
 // if there is no certificate.
 func identifySubmitter(ctx context.Context, r *pb.SubmitJobRequest) (ownership, error) {
-	caller, secured := identity.PeerOf(ctx)
+	caller, secured := identity.PeerFromContext(ctx)
 	switch {
 	case !secured:
 		return ownership{user: r.GetUser()}, nil

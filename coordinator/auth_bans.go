@@ -18,7 +18,7 @@ const maxBans = 10_000
 // Ban bans a name, or lifts the ban. Standbys read the change from the log.
 func (s *fleetService) Ban(ctx context.Context, r *pb.BanRequest) (*pb.BanResponse, error) {
 	name := r.GetName()
-	switch caller, secured := identity.PeerOf(ctx); {
+	switch caller, secured := identity.PeerFromContext(ctx); {
 	case name == "" || len(name) > maxNameBytes:
 		return nil, rpc.Errorf(api.Invalid, "the name has %d bytes; it must have 1 to %d", len(name), maxNameBytes)
 	case !secured:

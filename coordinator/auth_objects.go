@@ -18,7 +18,7 @@ import (
 // authorizeObject authorizes a call to StoreService. A client may read an object if it may see the job or bookmark
 // that owns the object. A worker needs a signed lease that covers the object, unless it is the object's partner.
 func (c *Coordinator) authorizeObject(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
-	peer, secured := identity.PeerOf(ctx)
+	peer, secured := identity.PeerFromContext(ctx)
 	if !secured || op == remote.Read && peer.Has(identity.Operator) {
 		return nil
 	}
@@ -48,7 +48,7 @@ func (c *Coordinator) authorizePartner(ctx context.Context, op remote.Op, object
 	if err != nil {
 		return err
 	}
-	peer, _ := identity.PeerOf(ctx)
+	peer, _ := identity.PeerFromContext(ctx)
 	worker := model.WorkerID(claim.GetWorker())
 	return l.checkOnEventLoop(ctx, func() error {
 		state := l.ledger.State()

@@ -32,7 +32,7 @@ type leaseSigner struct {
 
 // signerForCaller returns the signer for the worker that makes a call.
 func (c *Coordinator) signerForCaller(ctx context.Context, worker string) leaseSigner {
-	peer, _ := identity.PeerOf(ctx)
+	peer, _ := identity.PeerFromContext(ctx)
 	return leaseSigner{c.config.LeaseKeys, peer.Name, worker}
 }
 

@@ -37,7 +37,7 @@ func (c *Coordinator) requireLeader(ctx context.Context) (*leader, error) {
 		if s.leader != nil || s.rejectErr != nil {
 			// Check the bans on every call: the caller may have connected before this coordinator learned of its
 			// ban.
-			caller, _ := identity.PeerOf(ctx)
+			caller, _ := identity.PeerFromContext(ctx)
 			if err := c.config.Bans.Check(caller); err != nil {
 				return nil, err
 			}

@@ -21,7 +21,7 @@ import (
 )
 
 func coordinatorMember(address string, term uint64, state gossip.State) gossip.Member {
-	return gossip.Member{Name: address, Incarnation: 1, Role: gossip.Coordinator, State: state, Term: term, Addresses: []string{address}}
+	return gossip.Member{Name: address, Incarnation: 1, Role: gossip.Coordinator, State: state, Term: term, GRPCAddresses: []string{address}}
 }
 
 // unreachableStore is like the store type gated, but its reads fail too while the gate is closed.

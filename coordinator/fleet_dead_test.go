@@ -30,7 +30,7 @@ func (w *testCoordinator) refusePortProbes() {
 
 // gossipWorkerState passes on the gossip state of the worker that newAttach describes.
 func (w *testCoordinator) gossipWorkerState(o gossip.State) {
-	w.c.ObserveMember(gossip.Member{Name: "w", Incarnation: 1, Role: gossip.Worker, State: o, Gossip: "10.0.0.1:7071"})
+	w.c.ObserveMember(gossip.Member{Name: "w", Incarnation: 1, Role: gossip.Worker, State: o, GossipAddress: "10.0.0.1:7071"})
 	synctest.Wait()
 }
 

@@ -66,7 +66,7 @@ func (l *leader) recordUsage() {
 func (in *inspectCall) buildOverview() *pb.Overview {
 	u := in.ledger.SlotUsage()
 	_, wanted := in.ledger.WantedSlotsAndWorkers(nil, in.now)
-	caller, secured := identity.PeerOf(in.callCtx)
+	caller, secured := identity.PeerFromContext(in.callCtx)
 	o := &pb.Overview{
 		Now: wire.TimeToProto(in.now.Add(in.ledger.State().ClockSkew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),
 		Slots: uint32(u.Slots), BusySlots: uint32(u.BusySlots), History: slices.Clone(in.usageHistory.samples),
@@ -170,7 +170,7 @@ func (in *inspectCall) workerAttentionItems() (list []*pb.Attention) {
 // certificateAttentionItems warns if the coordinator's own certificate is about to expire. It ignores workers'
 // certificates, which may have been renewed since the workers connected.
 func (in *inspectCall) certificateAttentionItems() []*pb.Attention {
-	if in.certificateExpiresAt.IsZero() || time.Until(in.certificateExpiresAt) > identity.WarnBefore {
+	if in.certificateExpiresAt.IsZero() || time.Until(in.certificateExpiresAt) > identity.ExpiryWarningPeriod {
 		return nil
 	}
 	return []*pb.Attention{{Text: fmt.Sprintf("The coordinator's certificate is valid only until %s UTC: issue a new one (millrace admin certs).",

@@ -82,7 +82,7 @@ func TestListWorkers_UnattachedReasonNamesOtherLeader(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		w.c.ObserveMember(gossip.Member{Name: "never", Incarnation: 1, Role: gossip.Worker, State: gossip.Alive})
 		before := w.workers()["never"].GetReason()
-		other := gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, State: gossip.Alive, Term: 3, Addresses: []string{"10.0.0.9:7400"}}
+		other := gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, State: gossip.Alive, Term: 3, GRPCAddresses: []string{"10.0.0.9:7400"}}
 		w.c.ObserveMember(other)
 		if why := w.workers()["never"].GetReason(); !strings.Contains(why, "10.0.0.9:7400") || !strings.Contains(why, "stop one") {
 			t.Errorf("got the reason %q, want it to name the other leader", why)

@@ -51,7 +51,7 @@ func (l *leader) handleGossip(m gossip.Member) {
 	if l.leadsAnotherLog(m) {
 		l.dispatcher.WhenDurable(func() {
 			l.logger.Warn("another coordinator of this cluster uses a different store: jobs and workers are split between the two; "+
-				"stop one of them and restart its workers, or give both the same --store", "name", m.Name, "addresses", m.Addresses)
+				"stop one of them and restart its workers, or give both the same --store", "name", m.Name, "addresses", m.GRPCAddresses)
 		})
 	}
 	if m.Role == gossip.Worker {
@@ -64,7 +64,7 @@ func (l *leader) handleGossip(m gossip.Member) {
 // equal or higher term would have deposed this leader. So the answer is reliable only after the log has confirmed
 // that this coordinator still leads.
 func (l *leader) leadsAnotherLog(m gossip.Member) bool {
-	return isLiveCoordinator(m) && m.Term > 0 && (m.Log != l.logName || m.Term >= uint64(l.termFence.Term))
+	return isLiveCoordinator(m) && m.Term > 0 && (m.LogName != l.logName || m.Term >= uint64(l.termFence.Term))
 }
 
 // gossipStateToProto maps the gossip states of a member to the enum that the ledger uses.
@@ -194,7 +194,7 @@ func (l *leader) otherLeaderHint() string {
 	var where []string
 	for _, name := range slices.Sorted(maps.Keys(l.gossipMembers)) {
 		if m := l.gossipMembers[name]; l.leadsAnotherLog(m) {
-			where = append(where, m.Addresses...)
+			where = append(where, m.GRPCAddresses...)
 		}
 	}
 	if len(where) == 0 {

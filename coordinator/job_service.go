@@ -132,7 +132,7 @@ func checkRequestID(id string) error {
 }
 
 func checkPriority(ctx context.Context, spec *pb.JobSpec) error {
-	if caller, secured := identity.PeerOf(ctx); secured && spec.GetPriority() > 0 && !caller.Has(identity.Operator) {
+	if caller, secured := identity.PeerFromContext(ctx); secured && spec.GetPriority() > 0 && !caller.Has(identity.Operator) {
 		return rpc.Errorf(api.Forbidden, "a priority of %d needs an operator's certificate: use 0 or less", spec.GetPriority())
 	}
 	return nil

@@ -24,7 +24,7 @@ type jobTrace struct {
 // part of it.
 func (l *leader) withNewJobSpan(ctx context.Context, addJob func()) {
 	next := l.ledger.State().LastJobID + 1
-	for _, name := range metadata.ValueFromIncomingContext(ctx, telemetry.Header) {
+	for _, name := range metadata.ValueFromIncomingContext(ctx, telemetry.TraceParentHeader) {
 		ctx = telemetry.WithTraceParent(ctx, name)
 	}
 	ctx, span := telemetry.StartSpan(ctx, "job", attribute.String("millrace.job", l.jobIDs.format(next)))

@@ -45,7 +45,7 @@ type leader struct {
 	termFence     model.Fence // this log and term, with no lease number
 	logName       gossip.LogName
 	healthyPeriod atomic.Pointer[healthyPeriod]
-	relayPairs    relay.Pairs
+	relayPairs    relay.Server
 
 	ledger          *ledger.Ledger
 	now             model.Time // the ledger's time

@@ -67,7 +67,7 @@ func (loop *eventLoop) recordHandover(m gossip.Member) {
 	}
 	switch joined := m.State == gossip.Alive && m.Incarnation > known; {
 	case m.State == gossip.Left:
-		loop.handover.isLatestChange = slices.Contains(m.Addresses, loop.handover.previousLeaderAddress)
+		loop.handover.isLatestChange = slices.Contains(m.GRPCAddresses, loop.handover.previousLeaderAddress)
 	case joined && loop.leader != nil:
 		loop.handover = handoverStatus{} // if the previous leader has returned, it is now an ordinary standby
 	case joined || m.State == gossip.Dead:
@@ -78,15 +78,15 @@ func (loop *eventLoop) recordHandover(m gossip.Member) {
 // livePeerAddresses returns the addresses of the other live coordinators.
 func (loop *eventLoop) livePeerAddresses() (addresses []string) {
 	for _, name := range slices.Sorted(maps.Keys(loop.gossipMembers)) {
-		if m := loop.gossipMembers[name]; isLiveCoordinator(m) && !slices.Contains(m.Addresses, loop.c.config.Address) {
-			addresses = append(addresses, m.Addresses[0])
+		if m := loop.gossipMembers[name]; isLiveCoordinator(m) && !slices.Contains(m.GRPCAddresses, loop.c.config.Address) {
+			addresses = append(addresses, m.GRPCAddresses[0])
 		}
 	}
 	return addresses
 }
 
 func isLiveCoordinator(m gossip.Member) bool {
-	return m.Role == gossip.Coordinator && m.State == gossip.Alive && len(m.Addresses) > 0
+	return m.Role == gossip.Coordinator && m.State == gossip.Alive && len(m.GRPCAddresses) > 0
 }
 
 // findCaughtUpStandby returns the first peer that has caught up with the leader's log. If there is none, the error says

@@ -36,7 +36,7 @@ func (w *testCoordinator) isServing(service string) bool {
 func withLeaderAnnouncement(config Config, to *atomic.Pointer[gossip.Member]) Config {
 	config.OnLeadershipChange = func(term uint64, log gossip.LogName) {
 		m := coordinatorMember(config.Address, term, gossip.Alive)
-		m.Log = log
+		m.LogName = log
 		to.Store(&m)
 	}
 	return config

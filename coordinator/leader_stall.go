@@ -71,8 +71,8 @@ func (loop *eventLoop) newerLeaderAddress() string {
 // the member with the highest term, or "" if there is none.
 func findNewerLeader(members iter.Seq[gossip.Member], log gossip.LogName, term uint64) (address string) {
 	for m := range members {
-		if isLiveCoordinator(m) && m.Log == log && m.Term > term {
-			address = m.Addresses[0]
+		if isLiveCoordinator(m) && m.LogName == log && m.Term > term {
+			address = m.GRPCAddresses[0]
 			term = m.Term
 		}
 	}

@@ -140,7 +140,7 @@ func (loop *eventLoop) handleCoordinatorGossip(m gossip.Member) {
 		return
 	}
 	s := &loop.election
-	hasLeaderLeft := m.State == gossip.Left && s.stopWatching != nil && slices.Contains(m.Addresses, s.leaderAddress)
+	hasLeaderLeft := m.State == gossip.Left && s.stopWatching != nil && slices.Contains(m.GRPCAddresses, s.leaderAddress)
 	hasStandbyLeft := m.State == gossip.Left && loop.leader != nil
 
 	switch {
@@ -159,7 +159,7 @@ func (loop *eventLoop) handleCoordinatorGossip(m gossip.Member) {
 
 // DescribeCoordinator returns this coordinator's state, whether it leads or not.
 func (s *fleetService) DescribeCoordinator(ctx context.Context, r *pb.DescribeCoordinatorRequest) (*pb.DescribeCoordinatorResponse, error) {
-	caller, _ := identity.PeerOf(ctx)
+	caller, _ := identity.PeerFromContext(ctx)
 	if err := s.c.config.Bans.Check(caller); err != nil {
 		return nil, err
 	}

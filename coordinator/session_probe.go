@@ -28,7 +28,7 @@ const (
 // because the worker's leases have expired by then.
 func (l *leader) startPortProbe(s *session) {
 	member := l.gossipMembers[string(s.worker)]
-	if member.Gossip == "" || member.Incarnation != s.attachInfo.incarnation {
+	if member.GossipAddress == "" || member.Incarnation != s.attachInfo.incarnation {
 		return
 	}
 	info := l.workerInfos.getOrCreate(s.worker)
@@ -37,9 +37,9 @@ func (l *leader) startPortProbe(s *session) {
 	info.cancelPortProbe = cancel
 	l.c.goroutines.tryGo(func() {
 		defer cancel()
-		if l.c.dialUntilRefused(ctx, member.Gossip) {
+		if l.c.dialUntilRefused(ctx, member.GossipAddress) {
 			l.enqueueUncancellable(func() {
-				l.logger.Warn("worker refuses connections", "worker", string(s.worker), "session", uint64(s.id), "address", member.Gossip)
+				l.logger.Warn("worker refuses connections", "worker", string(s.worker), "session", uint64(s.id), "address", member.GossipAddress)
 				l.applyEvent(ledger.WorkerPortClosed{Worker: s.worker, Session: s.id})
 			})
 		}

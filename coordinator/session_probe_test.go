@@ -53,7 +53,7 @@ func TestPortProbe_DetectsClosedPort(t *testing.T) {
 func (w *testCoordinator) disconnectWithLease(name string) {
 	f := w.openSession()
 	f.handshake(newAttach(func(a *workpb.Attach) { a.Worker, a.Processors = name, []string{"command:*"} }))
-	w.c.ObserveMember(gossip.Member{Name: name, Incarnation: 1, Role: gossip.Worker, State: gossip.Alive, Gossip: "10.0.0.1:7071"})
+	w.c.ObserveMember(gossip.Member{Name: name, Incarnation: 1, Role: gossip.Worker, State: gossip.Alive, GossipAddress: "10.0.0.1:7071"})
 	w.submitReadOnce("")
 	f.sendCredit(1)
 	f.nextGrant()

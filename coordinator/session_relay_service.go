@@ -16,7 +16,7 @@ import (
 const (
 	// relayPairMemoryBytes is the memory needed for a pair of relay calls: an executor's call and the matching call from the
 	// stream's driver.
-	relayPairMemoryBytes = 2 * (streamWindowBytes + relay.CallBytes)
+	relayPairMemoryBytes = 2 * (streamWindowBytes + relay.MemoryBytesPerCall)
 	// relayLeaseCheckInterval is how often an executor's lease is checked. So an executor may still receive records for
 	// this long after its lease has ended.
 	relayLeaseCheckInterval = 5 * time.Second

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/worker/server"
 )
 
-// defaultMemoryBytes is the default of Config.MemoryBytes. It is modest, because the rest of the program needs memory too.
+// defaultMemoryBytes is the default of Config.MaxMemoryBytes. It is modest, because the rest of the program needs memory too.
 const defaultMemoryBytes = 512 << 20
 
 // Config configures [Run]. You must set Token or Join. Error messages refer to each field by the equivalent

@@ -86,7 +86,7 @@ func (g *Gate) admitCall(ctx context.Context, method string) (context.Context, e
 	if len(allowedRoles) == 0 {
 		return ctx, nil
 	}
-	if err := identity.Require(ctx, allowedRoles...); err != nil {
+	if err := identity.RequireRole(ctx, allowedRoles...); err != nil {
 		return ctx, err
 	}
 	c := &admittedCall{caller: CallerName(ctx)}
@@ -163,7 +163,7 @@ func isClusterInternal(method string) bool {
 // CallerName returns the name under which a call is charged to the budgets. This is the name in the caller's
 // certificate, or the remote host if there is no certificate.
 func CallerName(ctx context.Context) string {
-	if p, ok := identity.PeerOf(ctx); ok {
+	if p, ok := identity.PeerFromContext(ctx); ok {
 		// Add a prefix, because a worker chooses its own name and could otherwise use up a user's budget.
 		if !p.Has(identity.Client, identity.Operator) {
 			return "worker " + p.Name

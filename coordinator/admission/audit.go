@@ -53,7 +53,7 @@ func (g *Gate) writeAuditLog(ctx context.Context, method string, request, respon
 		result = api.CodeOf(err).String()
 	}
 	caller := "" // stays empty without TLS, because the caller is then unknown
-	if p, ok := identity.PeerOf(ctx); ok {
+	if p, ok := identity.PeerFromContext(ctx); ok {
 		caller = p.Name
 	}
 	g.logger.Info(telemetry.AuditMessage, "who", caller, "call", path.Base(method), "what", protocol.Clip(formatAuditSubject(request, response), maxAuditSubjectBytes), "from", remoteAddress(ctx), "result", result)

@@ -30,11 +30,11 @@ func dialAs(t *testing.T, server *Server, dir string, roles map[string]identity.
 	t.Helper()
 	conns := make(map[string]*grpc.ClientConn)
 	for name, role := range roles {
-		files, err := identity.Issue(dir, name, []identity.Role{role}, nil, time.Hour)
+		files, err := identity.IssueCertificate(dir, name, []identity.Role{role}, nil, time.Hour)
 		if err != nil {
 			t.Fatal(err)
 		}
-		reloader, err := identity.Open(files)
+		reloader, err := identity.OpenReloader(files)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -47,12 +47,12 @@ func dialAs(t *testing.T, server *Server, dir string, roles map[string]identity.
 func startWithTLS(t *testing.T, change func(*Config)) (*Server, string) {
 	t.Helper()
 	dir := t.TempDir()
-	if err := identity.MakeCA(dir, 2*time.Hour); err != nil {
+	if err := identity.CreateCA(dir, 2*time.Hour); err != nil {
 		t.Fatal(err)
 	}
 	c := loopbackConfig()
 	var err error
-	if c.TLS, err = identity.Issue(dir, "boss", []identity.Role{identity.Coordinator}, nil, time.Hour); err != nil {
+	if c.TLS, err = identity.IssueCertificate(dir, "boss", []identity.Role{identity.Coordinator}, nil, time.Hour); err != nil {
 		t.Fatal(err)
 	}
 	change(&c)

@@ -61,7 +61,7 @@ func (c connectionTracker) HandleConn(ctx context.Context, event stats.ConnStats
 // as this one caller. Without TLS, that applies to any host. With TLS, it applies to a worker certificate that is
 // not bound to one worker's name.
 func (c connectionTracker) maxConnectionsForCaller(ctx context.Context) int {
-	if identity.Require(ctx, identity.Worker) == nil && identity.RequireName(ctx, "") == nil {
+	if identity.RequireRole(ctx, identity.Worker) == nil && identity.RequireName(ctx, "") == nil {
 		return c.maxPerCaller + c.maxForAllWorkers
 	}
 	return c.maxPerCaller

@@ -45,11 +45,11 @@ func TestConnectionLimit_IdleHandshakesDoNotBlockClients(t *testing.T) {
 func TestConnectionLimit_AppliesPerCertificate(t *testing.T) {
 	const limit = 128
 	s, dir := startWithTLS(t, func(c *Config) { c.Coordinator.MaxMemoryBytes = limit * memoryBytesPerConnection })
-	files, err := identity.Issue(dir, "ben", []identity.Role{identity.Client}, nil, time.Hour)
+	files, err := identity.IssueCertificate(dir, "ben", []identity.Role{identity.Client}, nil, time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}
-	reloader, err := identity.Open(files)
+	reloader, err := identity.OpenReloader(files)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -75,14 +75,14 @@ func (s *identityService) CreateToken(ctx context.Context, r *pb.CreateTokenRequ
 	spec := identity.TokenSpec{
 		Name:       r.GetName(),
 		Groups:     r.GetGroups(),
-		Valid:      r.GetValid().AsDuration(),
+		Validity:   r.GetValid().AsDuration(),
 		GossipKeys: keys,
 		Addresses:  s.server.liveCoordinatorAddresses(),
 	}
 	for _, role := range r.GetRoles() {
 		spec.Roles = append(spec.Roles, identity.Role(role))
 	}
-	token, err := identity.NewToken(identity.Authority{Cert: s.server.config.TLS.CA, Key: s.server.config.CAKeyFile}, spec)
+	token, err := identity.NewToken(identity.CAFiles{Cert: s.server.config.TLS.CA, Key: s.server.config.CAKeyFile}, spec)
 	if err != nil {
 		return nil, rpc.Errorf(api.Invalid, "%v", err)
 	}
@@ -99,18 +99,18 @@ func (s *identityService) readGossipKeys() ([]byte, error) {
 
 // liveCoordinatorAddresses returns the addresses of the live coordinators, this one first. It omits the leaders of other
 // stores, because a worker accepts any coordinator that its token names.
-func (s *Server) liveCoordinatorAddresses() identity.Addresses {
-	all := identity.Addresses{Servers: []string{s.advertisedAddr}, Gossip: []string{s.GossipAddr()}}
+func (s *Server) liveCoordinatorAddresses() identity.CoordinatorAddresses {
+	all := identity.CoordinatorAddresses{Servers: []string{s.advertisedAddr}, Gossip: []string{s.GossipAddr()}}
 	for _, m := range s.gossip.Members() {
-		if m.Role != gossip.Coordinator || m.State != gossip.Alive || len(m.Addresses) == 0 {
+		if m.Role != gossip.Coordinator || m.State != gossip.Alive || len(m.GRPCAddresses) == 0 {
 			continue
 		}
-		if m.Term > 0 && m.Log != s.announcedLogName.Load() {
+		if m.Term > 0 && m.LogName != s.announcedLogName.Load() {
 			continue
 		}
-		if !slices.Contains(all.Servers, m.Addresses[0]) && len(all.Servers) < maxCoordinatorAddresses {
-			all.Servers = append(all.Servers, m.Addresses[0])
-			all.Gossip = append(all.Gossip, m.Gossip)
+		if !slices.Contains(all.Servers, m.GRPCAddresses[0]) && len(all.Servers) < maxCoordinatorAddresses {
+			all.Servers = append(all.Servers, m.GRPCAddresses[0])
+			all.Gossip = append(all.Gossip, m.GossipAddress)
 		}
 	}
 	return all
@@ -121,7 +121,7 @@ func (s *Server) renewOwnCertificateIfDue() {
 	if s.config.CAKeyFile == "" {
 		return
 	}
-	if err := identity.RenewOwn(s.config.TLS, s.config.CAKeyFile); err != nil {
+	if err := identity.RenewLocallyIfDue(s.config.TLS, s.config.CAKeyFile); err != nil {
 		s.config.Logger.Warn("the coordinator can't renew its certificate: replace the file before it expires", "file", s.config.TLS.Cert, "error", err)
 	}
 }

@@ -17,12 +17,12 @@ import (
 func signingConfig(t *testing.T) (c Config, dir string) {
 	t.Helper()
 	dir = t.TempDir()
-	if err := identity.MakeCA(dir, 2*time.Hour); err != nil {
+	if err := identity.CreateCA(dir, 2*time.Hour); err != nil {
 		t.Fatal(err)
 	}
 	c = loopbackConfig()
 	var err error
-	if c.TLS, err = identity.Issue(dir, "c", []identity.Role{identity.Coordinator}, nil, time.Hour); err != nil {
+	if c.TLS, err = identity.IssueCertificate(dir, "c", []identity.Role{identity.Coordinator}, nil, time.Hour); err != nil {
 		t.Fatal(err)
 	}
 	c.CAKeyFile, c.GossipKeyFile = filepath.Join(dir, "ca.key"), filepath.Join(dir, "gossip.key")
@@ -34,30 +34,30 @@ func signingConfig(t *testing.T) (c Config, dir string) {
 
 // newcomer is a caller that has no certificate yet. It has only a token for a role, and a coordinator's address.
 type newcomer struct {
-	*identity.Own
+	*identity.CertStore
 	*testing.T
 	coordinator string
 }
 
 func newcomerWithToken(t *testing.T, dir string, role identity.Role, coordinator string) newcomer {
 	t.Helper()
-	text, err := identity.NewToken(identity.AuthorityIn(dir), identity.TokenSpec{Name: "n", Roles: []identity.Role{role}, Valid: time.Hour})
+	text, err := identity.NewToken(identity.CAFilesIn(dir), identity.TokenSpec{Name: "n", Roles: []identity.Role{role}, Validity: time.Hour})
 	if err != nil {
 		t.Fatal(err)
 	}
-	token, err := identity.ReadToken(text)
+	token, err := identity.ParseToken(text)
 	if err != nil {
 		t.Fatal(err)
 	}
-	own, err := identity.OpenOwn(t.TempDir(), token)
+	own, err := identity.OpenCertStore(t.TempDir(), token)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return newcomer{own, t, coordinator}
 }
 
-func (n newcomer) dial() (identity.Conn, error) {
-	reloader, err := identity.Open(n.Files())
+func (n newcomer) dial() (identity.CoordinatorConn, error) {
+	reloader, err := identity.OpenReloader(n.TLSFiles())
 	if err != nil {
 		return nil, err
 	}
@@ -65,7 +65,7 @@ func (n newcomer) dial() (identity.Conn, error) {
 }
 
 func (n newcomer) refresh(name string) error {
-	return n.Refresh(testContext(n.T), name, slog.New(slog.DiscardHandler), n.dial)
+	return n.RenewIfDue(testContext(n.T), name, slog.New(slog.DiscardHandler), n.dial)
 }
 
 // A token alone permits nothing; it must be exchanged for a certificate. That certificate has the token's role. A
@@ -98,7 +98,7 @@ func TestIdentity_ExchangesTokenForCertificate(t *testing.T) {
 	if got, err := os.ReadFile(worker.GossipKeyFile()); err != nil || len(got) == 0 {
 		t.Errorf("a worker has no gossip keys: %v", err)
 	}
-	reloader, err := identity.Open(worker.Files())
+	reloader, err := identity.OpenReloader(worker.TLSFiles())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -32,7 +32,7 @@ func (s *Server) checkStoreMatchesCluster(ctx context.Context) error {
 		if m.Term > 0 && isEmpty() {
 			return fmt.Errorf("the coordinator at %s leads this cluster, but the store %s is empty, so it is not the cluster's: "+
 				"give the leader's --store; or leave out --join to start another cluster",
-				strings.Join(m.Addresses, ","), location.Redacted(s.config.StoreURL))
+				strings.Join(m.GRPCAddresses, ","), location.Redacted(s.config.StoreURL))
 		}
 	}
 	return nil

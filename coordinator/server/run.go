@@ -53,7 +53,7 @@ func (s *Server) Run(ctx context.Context) error {
 		return s.telemetryServer.Run(serveCtx, s.certReloader, metricsCollector{s.coordinator}, s.grpcMetrics, s.logWriteLatency)
 	})
 	if s.leaseKeys != nil {
-		components.Go(func() error { s.leaseKeys.Follow(serveCtx); return nil })
+		components.Go(func() error { s.leaseKeys.ReloadOnChange(serveCtx); return nil })
 	}
 	s.gossip.Watch(memberUpdates.enqueue)
 	s.config.warnIfExposed()

@@ -70,7 +70,7 @@ type Config struct {
 	// access the coordinator, and it may listen on addresses other than loopback.
 	Insecure bool
 	// TelemetryAddrs has the addresses for metrics and profiles.
-	TelemetryAddrs telemetry.Addresses
+	TelemetryAddrs telemetry.ListenAddresses
 	// Version is the binary's version.
 	Version string
 	// Coordinator has the settings for jobs and workers. Its Logger and Version default to the Logger and Version
@@ -165,7 +165,7 @@ func (s *Server) open() error {
 	c.UsesCertificates = s.config.TLS.Set()
 	c.OnLeadershipChange = func(term uint64, log gossip.LogName) {
 		s.announcedLogName.Store(log)
-		s.gossip.Lead(term, log)
+		s.gossip.AnnounceLeadership(term, log)
 	}
 	c.GossipMembers = func() []gossip.Member { return s.gossip.Members() }
 	c.OnDrained = func() { s.stopAfterDrain() }
@@ -230,7 +230,7 @@ func (c Config) validate() error {
 
 // warnIfExposed logs a warning about unprotected addresses, which are allowed only because Insecure is set.
 func (c Config) warnIfExposed() {
-	if exposure := identity.Exposure(identity.Coordinator, c.TLS.Set(), c.GossipKeyFile != "", c.ListenAddr, c.GossipAddr); exposure != "" {
+	if exposure := identity.ExposureWarning(identity.Coordinator, c.TLS.Set(), c.GossipKeyFile != "", c.ListenAddr, c.GossipAddr); exposure != "" {
 		c.Logger.Warn(exposure + ", as --insecure says")
 	}
 }
@@ -252,25 +252,25 @@ func (s *Server) setUpCredentials() ([]grpc.ServerOption, []grpc.DialOption, *id
 		if s.config.Insecure {
 			return nil, nil, nil, nil
 		}
-		return []grpc.ServerOption{grpc.Creds(identity.SameUser())}, []grpc.DialOption{
-			grpc.WithTransportCredentials(identity.SameUser()),
+		return []grpc.ServerOption{grpc.Creds(identity.SameUserCredentials())}, []grpc.DialOption{
+			grpc.WithTransportCredentials(identity.SameUserCredentials()),
 		}, nil, nil
 	}
 	s.renewOwnCertificateIfDue()
-	reloader, err := identity.Open(s.config.TLS)
+	reloader, err := identity.OpenReloader(s.config.TLS)
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	if err := reloader.Require(identity.Coordinator); err != nil {
+	if err := reloader.RequireOwnRole(identity.Coordinator); err != nil {
 		return nil, nil, nil, err
 	}
-	reloader.LogTo(s.config.Logger)
+	reloader.StartLogging(s.config.Logger)
 	s.certReloader = reloader
 	s.config.Coordinator.Bans = reloader.Bans()
-	s.config.Coordinator.CertificateExpiry = reloader.Expires
+	s.config.Coordinator.CertificateExpiry = reloader.ExpiresAt
 	var signer *identity.Signer
 	if s.config.CAKeyFile != "" {
-		if signer, err = reloader.Signer(s.config.CAKeyFile, s.config.CertValidity); err != nil {
+		if signer, err = reloader.NewSigner(s.config.CAKeyFile, s.config.CertValidity); err != nil {
 			return nil, nil, nil, err
 		}
 	}
@@ -338,12 +338,12 @@ func (s *Server) createDefaultStoreDir() error {
 // startGossip starts gossip, and advertises the addresses.
 func (s *Server) startGossip(addresses []string) (err error) {
 	s.gossip, err = gossip.Start(context.Background(), gossip.Config{
-		Name: s.gossipID.name, Incarnation: s.gossipID.incarnation, Role: gossip.Coordinator, Join: s.config.JoinAddrs,
-		Bind:      s.config.GossipAddr,
-		Advertise: gossip.HostOf(s.config.AdvertiseAddr),
-		KeyFile:   s.config.GossipKeyFile,
-		Profile:   s.config.GossipProfile,
-		Addresses: addresses, Version: s.config.Version, Logger: s.config.Logger, SameUser: !s.config.TLS.Set() && !s.config.Insecure,
+		Name: s.gossipID.name, Incarnation: s.gossipID.incarnation, Role: gossip.Coordinator, SeedAddresses: s.config.JoinAddrs,
+		BindAddress:      s.config.GossipAddr,
+		AdvertiseAddress: gossip.HostFromAddress(s.config.AdvertiseAddr),
+		KeyFile:          s.config.GossipKeyFile,
+		TimingProfile:    s.config.GossipProfile,
+		GRPCAddresses:    addresses, Version: s.config.Version, Logger: s.config.Logger, RequireSameUser: !s.config.TLS.Set() && !s.config.Insecure,
 	})
 	if err != nil {
 		return fmt.Errorf("gossip: %w", err)
@@ -354,14 +354,14 @@ func (s *Server) startGossip(addresses []string) (err error) {
 // gossipMemberName returns the gossip name of the coordinator at an address.
 func gossipMemberName(addr string) string {
 	name := "coordinator-" + addr
-	return name[:min(len(name), gossip.MaxName)]
+	return name[:min(len(name), gossip.MaxNameBytes)]
 }
 
 // Addr returns the advertised HOST:PORT for clients and workers.
 func (s *Server) Addr() string { return s.advertisedAddr }
 
 // GossipAddr returns the advertised HOST:PORT for gossip.
-func (s *Server) GossipAddr() string { return s.gossip.Addr() }
+func (s *Server) GossipAddr() string { return s.gossip.AdvertisedAddress() }
 
 // ListenAddr returns the HOST:PORT that is bound for clients and workers.
 func (s *Server) ListenAddr() string { return s.listener.Addr().String() }

@@ -139,8 +139,8 @@ func TestServer_DiscoversWorkerThroughGossip(t *testing.T) {
 	s, stop := startServer(t, loopbackConfig())
 	ctx := testContext(t)
 	member, err := gossip.Start(ctx, gossip.Config{
-		Name: "w1", Incarnation: 7, Role: gossip.Worker, Bind: "127.0.0.1:0", Join: []string{s.GossipAddr()},
-		Slots: 3, Version: "1.2.3", Profile: "lan", Logger: slog.New(slog.DiscardHandler),
+		Name: "w1", Incarnation: 7, Role: gossip.Worker, BindAddress: "127.0.0.1:0", SeedAddresses: []string{s.GossipAddr()},
+		Slots: 3, Version: "1.2.3", TimingProfile: "lan", Logger: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -152,7 +152,7 @@ func TestServer_DiscoversWorkerThroughGossip(t *testing.T) {
 	go func() { running <- member.Run(gossipCtx) }()
 	defer func() { leave(); <-running }()
 	awaitMember(t, found, func(m gossip.Member) bool {
-		return m.Role == gossip.Coordinator && m.State == gossip.Alive && m.Addresses[0] == s.Addr() && m.Version == "4.5.6"
+		return m.Role == gossip.Coordinator && m.State == gossip.Alive && m.GRPCAddresses[0] == s.Addr() && m.Version == "4.5.6"
 	})
 	client := api.NewClient(dial(t, s.Addr(), insecure.NewCredentials()))
 	for {
@@ -303,7 +303,7 @@ func TestFailover_DrainRequiresStandbyAndHandsOver(t *testing.T) {
 	found := make(chan gossip.Member, 100)
 	first.gossip.Watch(func(m gossip.Member) { found <- m })
 	second, _ := startServer(t, c)
-	awaitMember(t, found, func(m gossip.Member) bool { return slices.Contains(m.Addresses, second.Addr()) })
+	awaitMember(t, found, func(m gossip.Member) bool { return slices.Contains(m.GRPCAddresses, second.Addr()) })
 	// Retry, because the leader may not have processed the gossip about the second coordinator yet.
 	for {
 		_, next, err := both.DrainCoordinator(ctx)
@@ -409,12 +409,12 @@ func TestStartup_WarnsAboutExposedAddress(t *testing.T) {
 func issueRoleCertificates(t *testing.T) (certFor func(identity.Role) identity.Files) {
 	t.Helper()
 	dir := t.TempDir()
-	if err := identity.MakeCA(dir, 2*time.Hour); err != nil {
+	if err := identity.CreateCA(dir, 2*time.Hour); err != nil {
 		t.Fatal(err)
 	}
 	files := make(map[identity.Role]identity.Files)
 	for _, role := range mtls.Roles() {
-		f, err := identity.Issue(dir, "some-"+string(role), []identity.Role{role}, nil, time.Hour)
+		f, err := identity.IssueCertificate(dir, "some-"+string(role), []identity.Role{role}, nil, time.Hour)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -438,7 +438,7 @@ func TestRoles_EachMayCallOnlyItsMethods(t *testing.T) {
 		identity.Coordinator: {},
 		identity.Monitor:     {},
 	} {
-		reloader, err := identity.Open(certFor(role))
+		reloader, err := identity.OpenReloader(certFor(role))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -18,7 +18,7 @@ func (s *Server) configureWorkerRestrictions() (err error) {
 		return nil
 	}
 	path := cmp.Or(c.LeaseKeyFile, filepath.Join(filepath.Dir(c.TLS.Key), "lease.key"))
-	s.leaseKeys, err = gossip.OpenKeys("lease", path, c.Logger)
+	s.leaseKeys, err = gossip.OpenKeyFile("lease", path, c.Logger)
 	if errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("a coordinator with TLS needs a key to sign leases, and %s does not exist: "+
 			"`millrace admin certs DIR` adds lease.key to the folder of your authority, or use `openssl rand -base64 32 >lease.key`; "+

@@ -95,10 +95,10 @@ func runAttackers(server, pki string) error {
 // startSecured starts a coordinator with TLS, and returns the folder of its CA.
 func (c *cluster) startSecured() (pki string, err error) {
 	pki = filepath.Join(c.folder, "pki")
-	if err := identity.MakeCA(pki, time.Hour); err != nil {
+	if err := identity.CreateCA(pki, time.Hour); err != nil {
 		return "", err
 	}
-	own, err := identity.Issue(pki, "cluster", []identity.Role{identity.Coordinator, identity.Worker}, nil, time.Hour)
+	own, err := identity.IssueCertificate(pki, "cluster", []identity.Role{identity.Coordinator, identity.Worker}, nil, time.Hour)
 	if err != nil {
 		return "", err
 	}
@@ -120,7 +120,7 @@ func (c *cluster) connectAs(pki, name string) (*api.Client, error) {
 
 // dialer issues a client's certificate, and returns a function that opens a connection with it.
 func (c *cluster) dialer(pki, name string) (func() (*api.Client, error), error) {
-	files, err := identity.Issue(pki, name, []identity.Role{identity.Client}, nil, time.Hour)
+	files, err := identity.IssueCertificate(pki, name, []identity.Role{identity.Client}, nil, time.Hour)
 	if err != nil {
 		return nil, err
 	}

@@ -21,7 +21,7 @@ import (
 // memory.
 func (b *bench) startWithoutLog() (*cluster, error) {
 	var member *gossip.Gossip
-	coord, err := coordinator.New(coordinator.Config{OnLeadershipChange: func(term uint64, log gossip.LogName) { member.Lead(term, log) }})
+	coord, err := coordinator.New(coordinator.Config{OnLeadershipChange: func(term uint64, log gossip.LogName) { member.AnnounceLeadership(term, log) }})
 	if err != nil {
 		return nil, err
 	}
@@ -31,7 +31,7 @@ func (b *bench) startWithoutLog() (*cluster, error) {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	member, err = gossip.Start(ctx, gossip.Config{
-		Name: "no-log", Role: gossip.Coordinator, Bind: "127.0.0.1:0", Addresses: []string{c.server}, Logger: slog.New(slog.DiscardHandler),
+		Name: "no-log", Role: gossip.Coordinator, BindAddress: "127.0.0.1:0", GRPCAddresses: []string{c.server}, Logger: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		cancel()
@@ -40,7 +40,7 @@ func (b *bench) startWithoutLog() (*cluster, error) {
 	go member.Run(ctx)
 	go coord.Run(ctx)
 	stop := c.stopLocal
-	c.gossip, c.stopLocal = member.Addr(), func() { cancel(); stop() }
+	c.gossip, c.stopLocal = member.AdvertisedAddress(), func() { cancel(); stop() }
 	return c, nil
 }
 

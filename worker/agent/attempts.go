@@ -106,7 +106,7 @@ func (a *Agent) discardRefusedOutputs(o session.Outcome) {
 		a.goroutines.Go(func() {
 			ctx, cancel := context.WithTimeout(remote.WithLease(a.ctx, a.runner.LeaseProof(o.Lease.Payload.(*activeAttempt).lease)), discardTimeout)
 			defer cancel()
-			a.shuffleServer.Drop(object)
+			a.shuffleServer.DropOutputs(object)
 			if err := a.store.Delete(ctx, object); err != nil {
 				a.log.Debug("an unused output could not be deleted", "object", object, "error", err)
 			}

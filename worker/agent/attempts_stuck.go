@@ -85,12 +85,12 @@ func (a *Agent) addCrashReport(attach *workpb.Attach) *workpb.Attach {
 	if s == nil {
 		return attach
 	}
-	attach.Supervisor = s.Supervisor
-	if s.Crash == nil {
+	attach.Supervisor = s.SupervisorID
+	if s.PreviousCrash == nil {
 		return attach
 	}
-	attach.Crash = &workpb.Crash{Count: s.Crash.Count, Reason: s.Crash.Reason}
-	if outcome := new(workpb.Outcome); len(s.Crash.Note) > 0 && proto.Unmarshal(s.Crash.Note, outcome) == nil {
+	attach.Crash = &workpb.Crash{Count: s.PreviousCrash.TotalCrashes, Reason: s.PreviousCrash.Reason}
+	if outcome := new(workpb.Outcome); len(s.PreviousCrash.NoteForSuccessor) > 0 && proto.Unmarshal(s.PreviousCrash.NoteForSuccessor, outcome) == nil {
 		attach.Crash.Deliberate = true
 		attach.Outcomes = []*workpb.Outcome{outcome}
 	}

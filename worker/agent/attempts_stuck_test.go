@@ -21,7 +21,7 @@ func TestLease_StuckAttemptRestartsWorker(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			child := &supervisor.Child{}
 			child.Restart = func(reason string, note []byte) {
-				child.Crash = &supervisor.Crash{Count: 1, Reason: reason, Note: note}
+				child.PreviousCrash = &supervisor.Crash{TotalCrashes: 1, Reason: reason, NoteForSuccessor: note}
 			}
 			a := &Agent{config: Config{Supervisor: child}, runner: &attempt.Runner{}}
 			ctx, cancel := context.WithTimeoutCause(t.Context(), timeout, attempt.ErrTimeout)

@@ -128,7 +128,7 @@ type Config struct {
 	// AttachPolicy keeps the worker from attaching to another cluster. If it is nil, the worker accepts any coordinator.
 	AttachPolicy AttachPolicy
 	// ShuffleNetwork says how the worker exchanges outputs with other workers.
-	ShuffleNetwork shuffle.Network
+	ShuffleNetwork shuffle.NetworkConfig
 	// Logger gets a line for each state change. Default: slog.Default.
 	Logger *slog.Logger
 }

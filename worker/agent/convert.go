@@ -99,7 +99,7 @@ func (a *Agent) attachToProto(attach *session.AttachRequest) *workpb.Attach {
 		Host:        c.Host,
 		Zone:        c.Zone,
 		Processors:  a.supportedProcessors(), DataRoots: c.DataRoots.All(), Jobs: a.knownJobNumbers(),
-		ReadsPrivateStore: a.privateStoreCheck.isReadable.Load(), TimeLeft: timeLeft, ExchangeAddress: a.shuffleServer.Address(),
+		ReadsPrivateStore: a.privateStoreCheck.isReadable.Load(), TimeLeft: timeLeft, ExchangeAddress: a.shuffleServer.AdvertisedAddress(),
 		Leases: mapSlice(attach.Leases, func(held session.HeldLease) *workpb.HeldLease {
 			r := held.Lease.Payload.(*activeAttempt)
 			lease := r.lease

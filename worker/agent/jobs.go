@@ -167,7 +167,7 @@ func (a *Agent) startCleanup(c *jobCleanup) {
 
 // flushJobLog writes the rest of an ended job's log in the background, and then notifies the coordinator.
 func (a *Agent) flushJobLog(job uint64) {
-	wait := a.runner.JobLogs.End(job)
+	wait := a.runner.JobLogs.EndJob(job)
 	a.goroutines.Go(func() {
 		wait()
 		a.runLocked(func() {

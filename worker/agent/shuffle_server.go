@@ -15,15 +15,15 @@ const migrationLeadTime = time.Minute
 
 func (a *Agent) newShuffleServer() *shuffle.Server {
 	return shuffle.New(shuffle.Config{
-		Network: a.config.ShuffleNetwork, Worker: a.config.Name, Incarnation: a.config.Incarnation, Store: a.store, Logger: a.log,
-		Folder: a.tempFolder.Path(), MaxBytes: a.config.TempBytes, Free: a.tempFolder.Free,
-		Wanted: func() bool { return a.storeRouter != nil && a.storeRouter.isDirectUnavailable.Load() },
-		CheckReader: func(ctx context.Context, r *workpb.CheckReaderRequest) error {
+		NetworkConfig: a.config.ShuffleNetwork, WorkerName: a.config.Name, Incarnation: a.config.Incarnation, Store: a.store, Logger: a.log,
+		OutputDir: a.tempFolder.Path(), MaxDiskBytes: a.config.TempBytes, FreeDiskBytes: a.tempFolder.Free,
+		PrefersLocalOutputs: func() bool { return a.storeRouter != nil && a.storeRouter.isDirectUnavailable.Load() },
+		AuthorizeReader: func(ctx context.Context, r *workpb.CheckReaderRequest) error {
 			// a.access is not nil here. Without it, the worker opens no port for readers.
 			return a.storeRouter.coordinatorStore.CheckReader(ctx, r)
 		},
-		Changed: func() {
-			a.runLocked(func() { a.stepSession(session.LocalOutputsChanged{HasLocalOutputs: a.shuffleServer.Holds()}) })
+		OnLocalOutputsChanged: func() {
+			a.runLocked(func() { a.stepSession(session.LocalOutputsChanged{HasLocalOutputs: a.shuffleServer.HasLocalOutputs()}) })
 		},
 	})
 }
@@ -31,7 +31,7 @@ func (a *Agent) newShuffleServer() *shuffle.Server {
 // refusesPartnerCopies reports whether the worker should not be named as a partner. While the worker is still looking for
 // the store, it accepts copies, so that the first batches on a new cluster find partners.
 func (a *Agent) refusesPartnerCopies() bool {
-	return a.storeRouter == nil || a.storeRouter.directStore.Load() != nil || a.shuffleServer.IsPaused()
+	return a.storeRouter == nil || a.storeRouter.directStore.Load() != nil || a.shuffleServer.RefusesNewOutputs()
 }
 
 // migrateOutputsBeforeExit waits until the worker is about to leave, and moves its outputs to the store.
@@ -46,7 +46,7 @@ func (a *Agent) migrateOutputsBeforeExit() {
 	case <-a.ctx.Done():
 		return
 	}
-	a.shuffleServer.Leave(a.ctx)
+	a.shuffleServer.Drain(a.ctx)
 }
 
 // handleLocalOutputOrders carries out the coordinator's orders about held outputs. It works in the background, because a
@@ -58,11 +58,11 @@ func (a *Agent) handleLocalOutputOrders(response *workpb.SessionResponse) {
 	}
 	a.dropLocalOutputs(response.GetDropHeld())
 	if objects := response.GetRepair(); len(objects) > 0 {
-		a.goroutines.Go(func() { a.shuffleServer.Repair(a.ctx, objects) })
+		a.goroutines.Go(func() { a.shuffleServer.RepairOutputs(a.ctx, objects) })
 	}
 	for _, job := range response.GetMigrate() {
 		a.goroutines.Go(func() {
-			a.shuffleServer.Migrate(a.ctx, job)
+			a.shuffleServer.MigrateJob(a.ctx, job)
 			a.runLocked(func() {
 				// Answer in the current session, because on a bad link a migration may outlast every session that orders it.
 				if a.sessionMachine.IsAttached() {
@@ -75,6 +75,6 @@ func (a *Agent) handleLocalOutputOrders(response *workpb.SessionResponse) {
 
 func (a *Agent) dropLocalOutputs(objects []string) {
 	if len(objects) > 0 {
-		a.goroutines.Go(func() { a.shuffleServer.Drop(objects...) })
+		a.goroutines.Go(func() { a.shuffleServer.DropOutputs(objects...) })
 	}
 }

@@ -20,7 +20,7 @@ type shuffleOutputsContextKey struct{}
 // on this worker's disk.
 func (r *Runner) withShuffleServers(ctx context.Context, lease *workpb.Lease) context.Context {
 	if r.ShuffleServer != nil {
-		if localOutputs := r.ShuffleServer.For(lease); localOutputs != nil {
+		if localOutputs := r.ShuffleServer.NewAttemptStore(lease); localOutputs != nil {
 			return context.WithValue(ctx, shuffleOutputsContextKey{}, localOutputs)
 		}
 	}
@@ -29,7 +29,7 @@ func (r *Runner) withShuffleServers(ctx context.Context, lease *workpb.Lease) co
 
 // outputStore returns the store for an attempt's inputs and its output.
 func (r *Runner) outputStore(ctx context.Context) store.Store {
-	if localOutputs, ok := ctx.Value(shuffleOutputsContextKey{}).(*shuffle.Outputs); ok {
+	if localOutputs, ok := ctx.Value(shuffleOutputsContextKey{}).(*shuffle.AttemptStore); ok {
 		return localOutputs
 	}
 	return r.Store
@@ -39,24 +39,24 @@ func (r *Runner) outputStore(ctx context.Context) store.Store {
 // waited longest. If the attempt couldn't reach the workers that hold its inputs, it records those workers. It
 // returns the attempt's error. The parameter damage may be nil.
 func recordShuffleStatus(ctx context.Context, outcome *workpb.Outcome, damage *store.Damage, err error) error {
-	localOutputs, ok := ctx.Value(shuffleOutputsContextKey{}).(*shuffle.Outputs)
+	localOutputs, ok := ctx.Value(shuffleOutputsContextKey{}).(*shuffle.AttemptStore)
 	if !ok {
 		return err
 	}
 	if wait := outcome.LinkWait; wait.GetLink() == workpb.Link_LINK_WORKER {
-		slowest, share := localOutputs.Slowest()
+		slowest, share := localOutputs.SlowestPeer()
 		wait.ShuffleServer = slowest
 		wait.ShuffleServerTime = durationpb.New(time.Duration(share * float64(wait.Time.AsDuration())))
 	}
 	if damage != nil {
-		localOutputs.NoteDamage(damage.Object)
+		localOutputs.RecordDamagedInput(damage.Object)
 	}
-	if unreachable := localOutputs.Unreachable(ctx); unreachable != nil && ctx.Err() == nil {
+	if unreachable := localOutputs.UnreachableWorkers(ctx); unreachable != nil && ctx.Err() == nil {
 		outcome.UnreachableShuffleServers = unreachable
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETURNED, "its input can't be fetched from worker %s", unreachable[0])
 	}
 	if err == nil {
-		localOutputs.Mark(outcome)
+		localOutputs.AnnotateOutcome(outcome)
 	}
 	return err
 }
@@ -69,7 +69,7 @@ func (r *Runner) freeDiskAfterFailure(ctx context.Context, failed *workpb.Outcom
 	if r.ShuffleServer == nil || !isOwnDisk {
 		return
 	}
-	if r.ShuffleServer.MakeRoom(ctx) && ctx.Value(shuffleOutputsContextKey{}) != nil {
+	if r.ShuffleServer.MigrateToFreeDisk(ctx) && ctx.Value(shuffleOutputsContextKey{}) != nil {
 		failed.Class = pb.OutcomeClass_OUTCOME_CLASS_RETURNED
 		failed.Failure = &pb.Failure{Message: "the worker has moved its outputs to the store, to make room"}
 	}

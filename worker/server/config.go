@@ -58,13 +58,13 @@ type Config struct {
 	CertFolder string
 	// Keys holds the certificate and keys in memory. A pool's worker uses it instead of CertFolder. Reserve sets
 	// it.
-	Keys identity.Content
+	Keys identity.CredentialFiles
 	// OnKeysRenewed is called with the new Keys after a renewal, so that the worker's next process can use them. It
 	// may be nil.
-	OnKeysRenewed func(identity.Content) `json:"-"`
+	OnKeysRenewed func(identity.CredentialFiles) `json:"-"`
 	// TokenAddresses are the coordinators' addresses that Token contains. The worker dials them even without
 	// gossip. Reserve sets them.
-	TokenAddresses identity.Addresses
+	TokenAddresses identity.CoordinatorAddresses
 	// Home is the cluster of the worker's previous process, if a supervisor has restarted the worker.
 	Home HomeCluster
 	// OnHomeChanged is called with the Home for the worker's next process. It must not block, and may be nil.
@@ -72,7 +72,7 @@ type Config struct {
 	// Insecure allows access from other users and machines without TLS or a gossip key.
 	Insecure bool
 	// Watch has the telemetry addresses. Reserve checks them, and the caller serves them.
-	Watch telemetry.Addresses
+	Watch telemetry.ListenAddresses
 	// Slots is how many batches run at once. Default: the number of cores.
 	Slots int
 	// GPUDevices lists the GPUs for programs; see gpu.Find.
@@ -138,7 +138,7 @@ type Config struct {
 	// TunnelHost is the IP address of this machine that the tunnel is connected to. It is empty if unknown.
 	TunnelHost string
 	// GossipPorts are the open gossip ports. Reserve sets them.
-	GossipPorts *gossip.Ports `json:"-"`
+	GossipPorts *gossip.Sockets `json:"-"`
 	// Supervisor restarts this process after a crash; nil if there is none.
 	Supervisor *supervisor.Child `json:"-"`
 

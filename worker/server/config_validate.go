@@ -45,7 +45,7 @@ func (c Config) validate() error {
 	}
 	_, _, ok := parseHostPort(c.Gossip)
 	require(ok || c.Gossip == "", "gossip on %q: it must be HOST:PORT, an IPv6 address in brackets, the port up to 65535 (--gossip)", c.Gossip)
-	errs = append(errs, c.validateName(), shuffle.CheckPort(c.ExchangePort))
+	errs = append(errs, c.validateName(), shuffle.CheckPortFlag(c.ExchangePort))
 	require(len(c.Host) <= protocol.MaxHostBytes && utf8.ValidString(c.Host) && !strings.ContainsFunc(c.Host, isForbiddenInName),
 		"the host %.80q: it has at most %d bytes, in UTF-8, without slashes or spaces (--host)", c.Host, protocol.MaxHostBytes)
 	require(c.Owner == "" || c.hasTLS(), "--owner needs --token or a certificate: without TLS, every caller can claim that name")

@@ -152,7 +152,7 @@ func (c *coordinatorFinder) recordGossipMember(m gossip.Member) (isNewLeader boo
 	}
 	c.gossipMembers[key] = m
 	if !known && m.State == gossip.Alive {
-		c.log.Info("coordinator found", "name", m.Name, "addresses", m.Addresses, "version", m.Version)
+		c.log.Info("coordinator found", "name", m.Name, "addresses", m.GRPCAddresses, "version", m.Version)
 	}
 	if m.State != gossip.Alive || m.Term <= before.Term {
 		return false
@@ -160,7 +160,7 @@ func (c *coordinatorFinder) recordGossipMember(m gossip.Member) (isNewLeader boo
 	foreign := leadsOtherLog(m, c.homeLogName())
 	if foreign {
 		c.log.Warn("a coordinator uses a different store; the worker attaches to it only if it replaces the worker's own coordinator at the same address",
-			"name", m.Name, "addresses", m.Addresses)
+			"name", m.Name, "addresses", m.GRPCAddresses)
 	}
 	return !foreign
 }
@@ -183,10 +183,10 @@ func (c *coordinatorFinder) candidateAddresses() []string {
 	var leaders, others, addresses []string
 	for _, m := range c.membersByPreference() {
 		switch {
-		case isLiveLeader(m) && m.Log == homeLog:
-			leaders = slices.Concat(leaders, m.Addresses, shuffleInPlace(c.addressesViaJoinHosts(m)))
+		case isLiveLeader(m) && m.LogName == homeLog:
+			leaders = slices.Concat(leaders, m.GRPCAddresses, shuffleInPlace(c.addressesViaJoinHosts(m)))
 		case !leadsOtherLog(m, homeLog):
-			others = append(others, m.Addresses...)
+			others = append(others, m.GRPCAddresses...)
 		}
 	}
 	for _, address := range slices.Concat(leaders, shuffleInPlace(c.homeAddresses()), others) {
@@ -204,7 +204,7 @@ func (c *coordinatorFinder) membersByPreference() []gossip.Member {
 		if dead := a.State == gossip.Dead; dead != (b.State == gossip.Dead) {
 			return map[bool]int{true: 1, false: -1}[dead]
 		}
-		return cmp.Or(bytes.Compare(b.Log[:], a.Log[:]), cmp.Compare(b.Term, a.Term), strings.Compare(a.Name, b.Name))
+		return cmp.Or(bytes.Compare(b.LogName[:], a.LogName[:]), cmp.Compare(b.Term, a.Term), strings.Compare(a.Name, b.Name))
 	})
 }
 
@@ -213,14 +213,14 @@ func (c *coordinatorFinder) membersByPreference() []gossip.Member {
 // Gossip doesn't report which member has answered at a joined address, so a host qualifies if the gossip port
 // matches and no other coordinator advertises that address.
 func (c *coordinatorFinder) addressesViaJoinHosts(m gossip.Member) (addresses []string) {
-	advertised, err := netip.ParseAddrPort(m.Gossip)
-	if err != nil || len(m.Addresses) == 0 {
+	advertised, err := netip.ParseAddrPort(m.GossipAddress)
+	if err != nil || len(m.GRPCAddresses) == 0 {
 		return nil
 	}
-	_, port, _ := net.SplitHostPort(m.Addresses[0])
+	_, port, _ := net.SplitHostPort(m.GRPCAddresses[0])
 	members := c.membersByPreference()
 	for _, seed := range c.joinAddresses() {
-		taken := slices.ContainsFunc(members, func(other gossip.Member) bool { return other.Gossip == seed.String() })
+		taken := slices.ContainsFunc(members, func(other gossip.Member) bool { return other.GossipAddress == seed.String() })
 		if seed == advertised || seed.Port() == advertised.Port() && !taken {
 			addresses = append(addresses, net.JoinHostPort(seed.Addr().String(), port))
 		}

@@ -11,36 +11,36 @@ import (
 )
 
 // ExchangeAddress returns the address on which the worker serves its outputs to other workers, for
-// shuffle.Network.Listen.
+// shuffle.NetworkConfig.Listen.
 func (c Config) ExchangeAddress() string {
 	switch {
 	case !c.Tunneled:
-		return shuffle.Address(gossip.HostOf(c.Gossip), c.ExchangePort)
+		return shuffle.ListenAddress(gossip.HostFromAddress(c.Gossip), c.ExchangePort)
 	case c.TunnelHost == "":
 		return ""
 	}
-	return shuffle.Address(c.TunnelHost, c.ExchangePort)
+	return shuffle.ListenAddress(c.TunnelHost, c.ExchangePort)
 }
 
 // shuffleNetwork returns the settings for exchanging outputs with other workers. Without TLS or Insecure, the worker
 // exchanges outputs only over loopback, and only with processes of its own user.
-func (s *Server) shuffleNetwork() shuffle.Network {
-	n := shuffle.Network{Listen: s.config.ExchangeAddress()}
+func (s *Server) shuffleNetwork() shuffle.NetworkConfig {
+	n := shuffle.NetworkConfig{ListenAddress: s.config.ExchangeAddress()}
 	switch {
 	case s.certReloader != nil:
-		n = shuffle.Secured(n.Listen, s.certReloader)
+		n = shuffle.TLSNetworkConfig(n.ListenAddress, s.certReloader)
 	case s.config.Insecure:
-		n.Server = insecure.NewCredentials()
-		n.Client = insecure.NewCredentials()
-	case !identity.IsLocal(n.Listen):
-		n.Listen = ""
+		n.ServerCredentials = insecure.NewCredentials()
+		n.ClientCredentials = insecure.NewCredentials()
+	case !identity.IsLoopbackAddress(n.ListenAddress):
+		n.ListenAddress = ""
 		fallthrough
 	default:
-		n.Server = identity.SameUser()
-		n.Client = identity.SameUser()
+		n.ServerCredentials = identity.SameUserCredentials()
+		n.ClientCredentials = identity.SameUserCredentials()
 	}
 	if advertised, err := netip.ParseAddrPort(s.GossipAddr()); err == nil {
-		n.Advertise = advertised.Addr()
+		n.AdvertiseIP = advertised.Addr()
 	}
 	return n
 }

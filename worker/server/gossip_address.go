@@ -22,7 +22,7 @@ func (c Config) withGossipAddress(ctx context.Context) (Config, error) {
 		}
 		port := defaultGossipPort
 		// On loopback, use any free port. The fixed port is needed only for firewall rules.
-		if identity.IsLocal(net.JoinHostPort(host, port)) {
+		if identity.IsLoopbackAddress(net.JoinHostPort(host, port)) {
 			port = "0"
 		}
 		if _, advertised, err := net.SplitHostPort(c.Advertise); err == nil {
@@ -49,8 +49,8 @@ func (c Config) defaultGossipHost(ctx context.Context) (string, error) {
 	if c.Advertise == "" {
 		return gossip.AdvertisedHost(ctx, "", ":0", c.Join)
 	}
-	ip, err := netip.ParseAddr(gossip.HostOf(c.Advertise))
-	if err == nil && (ip.IsLoopback() || gossip.IsOwn(ip)) {
+	ip, err := netip.ParseAddr(gossip.HostFromAddress(c.Advertise))
+	if err == nil && (ip.IsLoopback() || gossip.IsInterfaceAddress(ip)) {
 		return ip.String(), nil
 	}
 	return "", nil
@@ -63,7 +63,7 @@ func (c Config) requiresSameUserPeers() bool { return !c.hasTLS() && !c.Insecure
 
 // warnIfExposed logs a warning if --insecure leaves the worker open to unauthenticated access.
 func (c Config) warnIfExposed() {
-	if exposure := identity.Exposure(identity.Worker, c.hasTLS(), c.hasGossipKey(), c.Gossip); exposure != "" {
+	if exposure := identity.ExposureWarning(identity.Worker, c.hasTLS(), c.hasGossipKey(), c.Gossip); exposure != "" {
 		c.Logger.Warn(exposure+", as --insecure says", "worker", c.Name)
 	}
 }
@@ -71,7 +71,7 @@ func (c Config) warnIfExposed() {
 // canResolveJoinHost reports whether any host in Join resolves.
 func (c Config) canResolveJoinHost(ctx context.Context) bool {
 	for _, member := range c.Join {
-		if found, err := c.Resolver.Resolve(ctx, gossip.HostOf(member)); err == nil && len(found) > 0 {
+		if found, err := c.Resolver.Resolve(ctx, gossip.HostFromAddress(member)); err == nil && len(found) > 0 {
 			return true
 		}
 	}

@@ -69,7 +69,7 @@ func (c *coordinatorFinder) RecordAttach(remote string, log []byte) {
 func (c *coordinatorFinder) acceptsAnyLog(remote string) bool {
 	isRemote := func(address string) bool { return address == remote || address == c.dialedNameByRemote[remote] }
 	for _, m := range c.gossipMembers {
-		if isLiveLeader(m) && m.Log == c.home.Log && !slices.ContainsFunc(m.Addresses, isRemote) {
+		if isLiveLeader(m) && m.LogName == c.home.Log && !slices.ContainsFunc(m.GRPCAddresses, isRemote) {
 			return false
 		}
 	}
@@ -85,7 +85,7 @@ func (c *coordinatorFinder) homeAddresses() []string {
 	for _, m := range c.gossipMembers {
 		addresses = append(addresses, c.addressesViaJoinHosts(m)...)
 		if c.isJoinOrRedirectTarget(m) {
-			addresses = append(addresses, m.Addresses...)
+			addresses = append(addresses, m.GRPCAddresses...)
 		}
 	}
 	return addresses
@@ -93,8 +93,8 @@ func (c *coordinatorFinder) homeAddresses() []string {
 
 // isJoinOrRedirectTarget reports whether Config.JoinAddrs, or a redirect from a home address, names a coordinator.
 func (c *coordinatorFinder) isJoinOrRedirectTarget(m gossip.Member) bool {
-	address, _ := netip.ParseAddrPort(m.Gossip)
-	return slices.Contains(c.joinAddresses(), address) || slices.Contains(m.Addresses, c.redirectedLeader)
+	address, _ := netip.ParseAddrPort(m.GossipAddress)
+	return slices.Contains(c.joinAddresses(), address) || slices.Contains(m.GRPCAddresses, c.redirectedLeader)
 }
 
 // homeLogName returns the log of the worker's cluster. Before the first attach, this is the log of the leader that the
@@ -103,7 +103,7 @@ func (c *coordinatorFinder) homeLogName() gossip.LogName {
 	if c.home.Log == (gossip.LogName{}) {
 		for _, m := range c.membersByPreference() {
 			if m.Term > 0 && c.isJoinOrRedirectTarget(m) {
-				return m.Log
+				return m.LogName
 			}
 		}
 	}
@@ -114,5 +114,5 @@ func isLiveLeader(m gossip.Member) bool { return m.Term > 0 && m.State != gossip
 
 // leadsOtherLog reports whether a member leads a log other than own. It is false while own is unknown.
 func leadsOtherLog(m gossip.Member, homeLog gossip.LogName) bool {
-	return m.Term > 0 && homeLog != gossip.LogName{} && m.Log != homeLog
+	return m.Term > 0 && homeLog != gossip.LogName{} && m.LogName != homeLog
 }

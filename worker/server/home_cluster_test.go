@@ -35,7 +35,7 @@ func newFinderFixture(t *testing.T, seed string) finderFixture {
 
 func (v finderFixture) observeCoordinator(host string, log gossip.LogName, term uint64, state gossip.State) (leads bool) {
 	return v.recordGossipMember(gossip.Member{
-		Name: host, Role: gossip.Coordinator, Gossip: host + ":7401", Addresses: []string{host + ":7400"}, Log: log, Term: term, State: state,
+		Name: host, Role: gossip.Coordinator, GossipAddress: host + ":7401", GRPCAddresses: []string{host + ":7400"}, LogName: log, Term: term, State: state,
 	})
 }
 
@@ -133,7 +133,7 @@ func TestHomeCluster_IsDialedByNameWithoutProxy(t *testing.T) {
 func TestHomeCluster_SurvivesWorkerRestart(t *testing.T) {
 	b := startFakeCoordinator(t, "127.0.0.1:0")
 	saved := make(chan HomeCluster, 1)
-	h := startWorker(t, b.gossip.Addr(), func(c *Config) { c.OnHomeChanged = func(home HomeCluster) { saved <- home } })
+	h := startWorker(t, b.gossip.AdvertisedAddress(), func(c *Config) { c.OnHomeChanged = func(home HomeCluster) { saved <- home } })
 	awaitRequest(t, b, matchAttach)
 	accepted := attachedResponse()
 	accepted.Attached.Log = ourLog[:]
@@ -146,8 +146,8 @@ func TestHomeCluster_SurvivesWorkerRestart(t *testing.T) {
 	if err := json.Unmarshal(encoded, &next); err != nil || !slices.Equal(next.Home.Addresses, []string{b.addr}) {
 		t.Fatalf("the next process gets %v, error %v", next.Home, err)
 	}
-	stranger := startFakeCoordinator(t, "127.0.0.1:0", b.gossip.Addr())
-	startWorker(t, b.gossip.Addr(), func(c *Config) { c.Home = next.Home })
+	stranger := startFakeCoordinator(t, "127.0.0.1:0", b.gossip.AdvertisedAddress())
+	startWorker(t, b.gossip.AdvertisedAddress(), func(c *Config) { c.Home = next.Home })
 	if got := awaitRequest(t, stranger, matchAttach).GetRequiredLog(); !bytes.Equal(got, ourLog[:]) {
 		t.Errorf("the restarted worker requires the log %x, want %x", got, ourLog)
 	}
@@ -157,7 +157,7 @@ func TestHomeCluster_SurvivesWorkerRestart(t *testing.T) {
 func TestHomeCluster_AcceptsNewLogAfterStandbyRedirect(t *testing.T) {
 	leader, standby := startFakeCoordinator(t, "127.0.0.1:0"), startFakeCoordinator(t, "127.0.0.1:0")
 	standby.refusalErr = &api.Error{Code: api.NotLeader, Leader: leader.addr, Message: "this coordinator stands by"}
-	startWorker(t, standby.gossip.Addr(), func(c *Config) { c.Home.Log = ourLog })
+	startWorker(t, standby.gossip.AdvertisedAddress(), func(c *Config) { c.Home.Log = ourLog })
 	if got := awaitRequest(t, leader, matchAttach).GetRequiredLog(); got != nil {
 		t.Errorf("the worker requires the log %x, want none", got)
 	}
@@ -176,7 +176,7 @@ func TestHomeCluster_IgnoresGossipBeforeJoin(t *testing.T) {
 
 func TestHomeCluster_IsFoundThroughAnotherWorker(t *testing.T) {
 	b := startFakeCoordinator(t, "127.0.0.1:0")
-	first := startWorker(t, b.gossip.Addr())
+	first := startWorker(t, b.gossip.AdvertisedAddress())
 	awaitRequest(t, b, matchAttach)
 	startWorker(t, first.GossipAddr(), func(c *Config) { c.Name = "w2" })
 	awaitRequest(t, b, func(r *workpb.SessionRequest) (any, bool) { return nil, r.GetAttach().GetWorker() == "w2" })

@@ -46,7 +46,7 @@ func Reserve(ctx context.Context, config Config) (*Reservation, error) {
 
 // bindGossipPorts opens the gossip ports. If that fails on the default port, it tries a free one.
 func (c *Config) bindGossipPorts(ctx context.Context) (err error) {
-	c.GossipPorts, err = gossip.Bind(ctx, gossip.Config{Bind: c.Gossip, Advertise: c.Advertise, Join: c.Join, Resolve: c.Resolver})
+	c.GossipPorts, err = gossip.BindSockets(ctx, gossip.Config{BindAddress: c.Gossip, AdvertiseAddress: c.Advertise, SeedAddresses: c.Join, Resolver: c.Resolver})
 	if err != nil && c.fallbackGossipAddress != "" {
 		c.Gossip = c.fallbackGossipAddress
 		c.fallbackGossipAddress = ""

@@ -89,7 +89,7 @@ func (s *Server) warnUnlistableRoot(root string, err error) {
 // handleGossipUpdate notifies the agent of a new leader. It uses a goroutine, because gossip must not block.
 func (s *Server) handleGossipUpdate(m gossip.Member) {
 	if s.coordinatorFinder.recordGossipMember(m) {
-		go s.agent.NotifyLeaderElected(m.Log[:], m.Term)
+		go s.agent.NotifyLeaderElected(m.LogName[:], m.Term)
 	}
 }
 

@@ -18,8 +18,8 @@ func TestSandbox_ReceivesAllSecretFiles(t *testing.T) {
 	dir := filepath.Dir(pair.Key)
 	combined := dir + "/combined.pem"
 	must.OK(t, os.WriteFile(combined, append(must.Get(os.ReadFile(pair.Cert)), must.Get(os.ReadFile(pair.Key))...), 0o600))
-	spec := identity.TokenSpec{Name: "t", Roles: []identity.Role{identity.Worker}, GossipKeys: []byte("a key"), Valid: time.Hour}
-	config, lock, err := Config{Token: must.Get(identity.NewToken(identity.AuthorityIn(dir), spec))}.enrollWithToken()
+	spec := identity.TokenSpec{Name: "t", Roles: []identity.Role{identity.Worker}, GossipKeys: []byte("a key"), Validity: time.Hour}
+	config, lock, err := Config{Token: must.Get(identity.NewToken(identity.CAFilesIn(dir), spec))}.enrollWithToken()
 	must.OK(t, err)
 	defer lock.Close()
 	rules := must.Get(network.Parse([]string{"a:1?cert=" + pair.Cert + "&key=" + pair.Key, "b:1?cert=" + combined, "c:1"}))

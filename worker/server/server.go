@@ -32,8 +32,8 @@ import (
 type Server struct {
 	config            Config
 	incarnation       uint64
-	certReloader      *identity.Reloader // nil without TLS
-	ownCertificate    *identity.Own      // nil without a token
+	certReloader      *identity.Reloader  // nil without TLS
+	ownCertificate    *identity.CertStore // nil without a token
 	dataRoots         *roots.Roots
 	networkRules      *network.Rules
 	coordinatorFinder *coordinatorFinder
@@ -65,15 +65,15 @@ func (s *Server) openRootsAndCredentials() error {
 	s.dataRoots, rootsErr = roots.Open(s.config.DataRoots)
 	s.networkRules, networkErr = network.Parse(s.config.AllowConnect)
 	if s.config.CertFolder != "" {
-		s.ownCertificate, ownErr = identity.OpenOwn(s.config.CertFolder, nil)
+		s.ownCertificate, ownErr = identity.OpenCertStore(s.config.CertFolder, nil)
 	}
 	if s.config.Keys != nil {
-		s.ownCertificate, s.certReloader, ownErr = identity.OwnInMemory(s.config.Keys, s.config.OnKeysRenewed)
+		s.ownCertificate, s.certReloader, ownErr = identity.NewInMemoryCertStore(s.config.Keys, s.config.OnKeysRenewed)
 	} else if s.config.TLS.Set() {
-		s.certReloader, tlsErr = identity.Open(s.config.TLS)
+		s.certReloader, tlsErr = identity.OpenReloader(s.config.TLS)
 	}
 	if s.certReloader != nil {
-		s.certReloader.LogTo(s.config.Logger)
+		s.certReloader.StartLogging(s.config.Logger)
 	}
 	for _, secret := range s.secretFiles() {
 		path, _ := filepath.Abs(secret.Path)
@@ -106,13 +106,13 @@ func (s *Server) startGossip(ctx context.Context) (err error) {
 	}
 	var readKeys func() ([]byte, error)
 	if c.Keys.HasGossipKeys() {
-		readKeys = s.ownCertificate.GossipKeys
+		readKeys = s.ownCertificate.ReadGossipKeys
 	}
 	s.gossip, err = gossip.Start(ctx, gossip.Config{
 		Name: c.Name, Incarnation: s.incarnation, Role: gossip.Worker,
-		Bind: c.Gossip, Ports: c.GossipPorts, Advertise: c.Advertise, Join: c.Join, KeyFile: c.GossipKeyFile, Profile: c.GossipProfile,
-		Slots: c.Slots, Zone: c.Zone, Version: c.versionAndBuild(), Resolve: c.Resolver, Logger: c.Logger,
-		ReadKeys: readKeys, Optional: slices.Equal(c.Join, c.TokenAddresses.Gossip), SameUser: c.requiresSameUserPeers(),
+		BindAddress: c.Gossip, BoundSockets: c.GossipPorts, AdvertiseAddress: c.Advertise, SeedAddresses: c.Join, KeyFile: c.GossipKeyFile, TimingProfile: c.GossipProfile,
+		Slots: c.Slots, Zone: c.Zone, Version: c.versionAndBuild(), Resolver: c.Resolver, Logger: c.Logger,
+		ReadKeys: readKeys, WorksWithoutGossip: slices.Equal(c.Join, c.TokenAddresses.Gossip), RequireSameUser: c.requiresSameUserPeers(),
 	})
 	return err
 }
@@ -124,7 +124,7 @@ func (s *Server) initAgent() error {
 	if s.certReloader != nil {
 		credentials = s.certReloader.ClientCredentials(identity.Coordinator)
 	} else if c.requiresSameUserPeers() {
-		credentials = identity.SameUser()
+		credentials = identity.SameUserCredentials()
 	}
 	s.coordinatorFinder = newCoordinatorFinder(credentials, s.tokenCoordinatorAddresses, c.Logger)
 	var cluster agent.AttachPolicy // nil with a tunnel, whose other end chooses the coordinator
@@ -132,7 +132,7 @@ func (s *Server) initAgent() error {
 		s.coordinatorFinder.useTunnel(c.DialTunnel)
 	} else {
 		s.coordinatorFinder.joinAddresses = s.gossip.Seeds
-		s.coordinatorFinder.hasJoinedGossip = s.gossip.Joined
+		s.coordinatorFinder.hasJoinedGossip = s.gossip.HasJoined
 		s.coordinatorFinder.home = c.Home
 		s.coordinatorFinder.onHomeChanged = c.OnHomeChanged
 		cluster = s.coordinatorFinder
@@ -181,7 +181,7 @@ func (s *Server) GossipAddr() string {
 	if s.gossip == nil {
 		return ""
 	}
-	return s.gossip.Addr()
+	return s.gossip.AdvertisedAddress()
 }
 
 // Agent returns the worker's agent, for its metrics.

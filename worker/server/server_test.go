@@ -102,8 +102,8 @@ func startFakeCoordinatorWith(t *testing.T, bind string, join []string, options 
 	ctx, cancel := context.WithCancel(context.Background())
 	b.stopGossip = cancel
 	b.gossip, err = gossip.Start(ctx, gossip.Config{
-		Name: "boss", Incarnation: uint64(time.Now().UnixNano()), Role: gossip.Coordinator, Bind: bind, Join: join,
-		Addresses: []string{b.addr}, Profile: "local", Logger: testLogger(),
+		Name: "boss", Incarnation: uint64(time.Now().UnixNano()), Role: gossip.Coordinator, BindAddress: bind, SeedAddresses: join,
+		GRPCAddresses: []string{b.addr}, TimingProfile: "local", Logger: testLogger(),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -235,7 +235,7 @@ func commandGrant(lease uint64, argv ...string) *workpb.SessionResponse {
 // A worker finds its coordinator by gossip, identifies itself, and runs the programs that it allows.
 func TestServer_AttachesAndRunsAllowedPrograms(t *testing.T) {
 	b := startFakeCoordinator(t, "127.0.0.1:0")
-	h := startWorker(t, b.gossip.Addr(), func(c *Config) { c.DataRoots = []string{t.TempDir()} })
+	h := startWorker(t, b.gossip.AdvertisedAddress(), func(c *Config) { c.DataRoots = []string{t.TempDir()} })
 	a := awaitRequest(t, b, matchAttach)
 	if want := "v1+" + buildid.Own(); a.GetVersion() != want {
 		t.Errorf("the worker announces the version %q, want %q", a.GetVersion(), want)
@@ -270,7 +270,7 @@ func TestServer_AttachesAndRunsAllowedPrograms(t *testing.T) {
 // and outcomes.
 func TestFailover_FindsCoordinatorAtNewAddress(t *testing.T) {
 	b := startFakeCoordinator(t, "127.0.0.1:0")
-	h := startWorker(t, b.gossip.Addr())
+	h := startWorker(t, b.gossip.AdvertisedAddress())
 	first := awaitRequest(t, b, matchAttach)
 	b.responses <- attachedResponse()
 	b.responses <- commandGrant(1, "cat")
@@ -291,7 +291,7 @@ func TestFailover_DialsLatestLeaderFirst(t *testing.T) {
 	}
 	saw := func(name string, term uint64, state gossip.State, leads bool, want ...string) {
 		t.Helper()
-		m := gossip.Member{Name: name, Role: gossip.Coordinator, Term: term, Addresses: []string{name + ":1"}, State: state}
+		m := gossip.Member{Name: name, Role: gossip.Coordinator, Term: term, GRPCAddresses: []string{name + ":1"}, State: state}
 		if got := c.recordGossipMember(m); got != leads {
 			t.Errorf("%s is a new leader: %t", name, got)
 		}
@@ -311,8 +311,8 @@ func TestFailover_DialsLatestLeaderFirst(t *testing.T) {
 // The worker leaves a frozen leader as soon as gossip reports the next leader.
 func TestFailover_LeavesFrozenLeader(t *testing.T) {
 	old := startFakeCoordinator(t, "127.0.0.1:0")
-	old.gossip.Lead(1, gossip.LogName{})
-	startWorker(t, old.gossip.Addr())
+	old.gossip.AnnounceLeadership(1, gossip.LogName{})
+	startWorker(t, old.gossip.AdvertisedAddress())
 	first := awaitRequest(t, old, matchAttach)
 	old.responses <- attachedResponse()
 	// Wait until the worker has read the answer, because it ignores elections while it attaches.
@@ -321,8 +321,8 @@ func TestFailover_LeavesFrozenLeader(t *testing.T) {
 	})
 	// A frozen leader completes no new connection. The worker would try it if the next leader is slow to answer.
 	old.listener.Close()
-	next := startFakeCoordinator(t, "127.0.0.1:0", old.gossip.Addr())
-	next.gossip.Lead(2, gossip.LogName{})
+	next := startFakeCoordinator(t, "127.0.0.1:0", old.gossip.AdvertisedAddress())
+	next.gossip.AnnounceLeadership(2, gossip.LogName{})
 	if second := awaitRequest(t, next, matchAttach); second.GetSession() <= first.GetSession() {
 		t.Errorf("session %d follows %d", second.GetSession(), first.GetSession())
 	}
@@ -331,7 +331,7 @@ func TestFailover_LeavesFrozenLeader(t *testing.T) {
 // If a coordinator receives messages but doesn't answer, the worker drops the connection and opens a new one.
 func TestFailover_ReconnectsIfCoordinatorIsSilent(t *testing.T) {
 	b := startFakeCoordinator(t, "127.0.0.1:0")
-	startWorker(t, b.gossip.Addr())
+	startWorker(t, b.gossip.AdvertisedAddress())
 	first := awaitRequest(t, b, matchAttach)
 	b.responses <- attachedResponse()
 	b.ignoresHeartbeats.Store(true)
@@ -345,7 +345,7 @@ func TestServer_LeavesGossipAfterDrain(t *testing.T) {
 	b := startFakeCoordinator(t, "127.0.0.1:0")
 	left := make(chan gossip.State, 64)
 	b.gossip.Watch(func(m gossip.Member) { left <- m.State })
-	h := startWorker(t, b.gossip.Addr())
+	h := startWorker(t, b.gossip.AdvertisedAddress())
 	awaitRequest(t, b, matchAttach)
 	b.responses <- attachedResponse()
 	h.Drain(time.Minute)
@@ -366,7 +366,7 @@ func TestServer_ExitsOnPermanentRefusal(t *testing.T) {
 	b := startFakeCoordinator(t, "127.0.0.1:0")
 	b.refusalErr = rpc.Errorf(api.Invalid, "worker w1 speaks protocol 1: upgrade it")
 	log := newLogWatcher("level=WARN", "refuses the worker", "upgrade it")
-	h := startWorker(t, b.gossip.Addr(), func(c *Config) { c.Logger = log.logger() })
+	h := startWorker(t, b.gossip.AdvertisedAddress(), func(c *Config) { c.Logger = log.logger() })
 	<-log.seen
 	if err := h.wait(); api.CodeOf(err) != api.Invalid || err.Error() != "worker w1 speaks protocol 1: upgrade it" {
 		t.Errorf("Run = %v", err)
@@ -375,7 +375,7 @@ func TestServer_ExitsOnPermanentRefusal(t *testing.T) {
 
 func TestServer_StopsImmediatelyOnCancel(t *testing.T) {
 	b := startFakeCoordinator(t, "127.0.0.1:0")
-	h := startWorker(t, b.gossip.Addr())
+	h := startWorker(t, b.gossip.AdvertisedAddress())
 	awaitRequest(t, b, matchAttach)
 	b.responses <- attachedResponse()
 	b.responses <- commandGrant(1, "sleep", "600")
@@ -445,7 +445,7 @@ func TestConfig_BindsGossipToLocalAdvertisedAddress(t *testing.T) {
 func TestServer_WarnsIfInsecure(t *testing.T) {
 	b := startFakeCoordinator(t, "127.0.0.1:0")
 	log := newLogWatcher("level=WARN", "anyone", "as --insecure says")
-	startWorker(t, b.gossip.Addr(), func(c *Config) { c.Logger, c.Gossip, c.Insecure = log.logger(), "0.0.0.0:0", true })
+	startWorker(t, b.gossip.AdvertisedAddress(), func(c *Config) { c.Logger, c.Gossip, c.Insecure = log.logger(), "0.0.0.0:0", true })
 	<-log.seen
 }
 

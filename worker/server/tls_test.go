@@ -16,12 +16,12 @@ import (
 func issueCertificates(t *testing.T) map[string]identity.Files {
 	t.Helper()
 	dir := t.TempDir()
-	if err := identity.MakeCA(dir, 2*time.Hour); err != nil {
+	if err := identity.CreateCA(dir, 2*time.Hour); err != nil {
 		t.Fatal(err)
 	}
 	all := map[string]identity.Files{}
 	for name, role := range map[string]identity.Role{"coordinator": identity.Coordinator, "worker": identity.Worker} {
-		files, err := identity.Issue(dir, name, []identity.Role{role}, []string{"127.0.0.1"}, time.Hour)
+		files, err := identity.IssueCertificate(dir, name, []identity.Role{role}, []string{"127.0.0.1"}, time.Hour)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -32,11 +32,11 @@ func issueCertificates(t *testing.T) map[string]identity.Files {
 
 func openReloader(t *testing.T, files identity.Files) *identity.Reloader {
 	t.Helper()
-	k, err := identity.Open(files)
+	k, err := identity.OpenReloader(files)
 	if err != nil {
 		t.Fatal(err)
 	}
-	k.LogTo(testLogger())
+	k.StartLogging(testLogger())
 	return k
 }
 
@@ -44,7 +44,7 @@ func openReloader(t *testing.T, files identity.Files) *identity.Reloader {
 func TestTLS_AcceptsCoordinatorCertificate(t *testing.T) {
 	certs := issueCertificates(t)
 	b := startFakeCoordinatorWith(t, "127.0.0.1:0", nil, grpc.Creds(openReloader(t, certs["coordinator"]).ServerCredentials()))
-	startWorker(t, b.gossip.Addr(), func(c *Config) { c.TLS = certs["worker"] })
+	startWorker(t, b.gossip.AdvertisedAddress(), func(c *Config) { c.TLS = certs["worker"] })
 	awaitRequest(t, b, matchAttach)
 }
 
@@ -53,7 +53,7 @@ func TestTLS_RejectsServerWithoutCoordinatorRole(t *testing.T) {
 	certs := issueCertificates(t)
 	b := startFakeCoordinatorWith(t, "127.0.0.1:0", nil, grpc.Creds(openReloader(t, certs["worker"]).ServerCredentials()))
 	log := newLogWatcher("no session", "coordinator")
-	startWorker(t, b.gossip.Addr(), func(c *Config) { c.TLS, c.Logger = certs["worker"], log.logger() })
+	startWorker(t, b.gossip.AdvertisedAddress(), func(c *Config) { c.TLS, c.Logger = certs["worker"], log.logger() })
 	<-log.seen
 	select {
 	case r := <-b.requests:
@@ -91,7 +91,7 @@ func TestTLS_WarnsIfKeyIsInDataRoot(t *testing.T) {
 	certs := issueCertificates(t)
 	b := startFakeCoordinatorWith(t, "127.0.0.1:0", nil, grpc.Creds(openReloader(t, certs["coordinator"]).ServerCredentials()))
 	log := newLogWatcher("level=WARN", "data folder", certs["worker"].Key)
-	startWorker(t, b.gossip.Addr(), func(c *Config) {
+	startWorker(t, b.gossip.AdvertisedAddress(), func(c *Config) {
 		c.TLS, c.Logger, c.DataRoots = certs["worker"], log.logger(), []string{filepath.Dir(certs["worker"].Key)}
 	})
 	<-log.seen

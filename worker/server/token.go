@@ -30,9 +30,9 @@ func (c Config) enrollWithToken() (Config, *os.File, error) {
 	if c.TLS.Set() {
 		return c, nil, errors.New("--token already provides a certificate: leave out --tls-cert, --tls-key and --tls-ca")
 	}
-	token, err := identity.ReadToken(c.Token)
+	token, err := identity.ParseToken(c.Token)
 	if err == nil {
-		err = token.For(identity.Worker)
+		err = token.RequirePromisedRole(identity.Worker)
 	}
 	if err != nil {
 		return c, nil, fmt.Errorf("--token: %w", err)
@@ -43,7 +43,7 @@ func (c Config) enrollWithToken() (Config, *os.File, error) {
 		c.Join = c.TokenAddresses.Gossip
 	}
 	if c.Labels[protocol.PoolLabel] != "" {
-		c.Keys, err = token.Content()
+		c.Keys, err = token.CredentialFiles()
 		if err != nil {
 			err = fmt.Errorf("--token: %w", err)
 		}
@@ -58,7 +58,7 @@ func (c Config) enrollWithToken() (Config, *os.File, error) {
 		return c, nil, err
 	}
 	c.Name = strings.TrimPrefix(filepath.Base(dir), certFolderPrefix)
-	cert, err := identity.OpenOwn(dir, token)
+	cert, err := identity.OpenCertStore(dir, token)
 	if err != nil {
 		// Remove the lock file, and then the folder if it is empty.
 		_ = os.Remove(lock.Name())
@@ -66,7 +66,7 @@ func (c Config) enrollWithToken() (Config, *os.File, error) {
 		return c, nil, errors.Join(fmt.Errorf("--token: %w", err), lock.Close())
 	}
 	c.CertFolder = dir
-	c.TLS = cert.Files()
+	c.TLS = cert.TLSFiles()
 	if c.GossipKeyFile == "" {
 		c.GossipKeyFile = cert.GossipKeyFile()
 	}
@@ -129,7 +129,7 @@ func (s *Server) renewCertificateIfDue(ctx context.Context) error {
 	}
 	// Dial the leader, because only the leader signs certificates.
 	leader, _ := s.lastDialedLeader.Load().(string)
-	return s.ownCertificate.Refresh(ctx, s.config.Name, s.config.Logger, func() (identity.Conn, error) { return s.coordinatorFinder.dialAnyCoordinator(leader) })
+	return s.ownCertificate.RenewIfDue(ctx, s.config.Name, s.config.Logger, func() (identity.CoordinatorConn, error) { return s.coordinatorFinder.dialAnyCoordinator(leader) })
 }
 
 // tokenCoordinatorAddresses returns the coordinators' addresses that are in the token, or that the last certificate renewal has
@@ -138,5 +138,5 @@ func (s *Server) tokenCoordinatorAddresses() []string {
 	if s.ownCertificate == nil {
 		return nil
 	}
-	return slices.Concat(s.config.TokenAddresses.Servers, s.ownCertificate.Servers())
+	return slices.Concat(s.config.TokenAddresses.Servers, s.ownCertificate.CoordinatorAddresses())
 }

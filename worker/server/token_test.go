@@ -15,11 +15,11 @@ import (
 func TestToken_GivesEachWorkerItsOwnCertFolder(t *testing.T) {
 	state, dir := t.TempDir(), t.TempDir()
 	t.Setenv("XDG_STATE_HOME", state)
-	if err := identity.MakeCA(dir, 2*time.Hour); err != nil {
+	if err := identity.CreateCA(dir, 2*time.Hour); err != nil {
 		t.Fatal(err)
 	}
 	token := func(role identity.Role, valid time.Duration) Config {
-		text, err := identity.NewToken(identity.AuthorityIn(dir), identity.TokenSpec{Name: "t", Roles: []identity.Role{role}, GossipKeys: []byte("a key"), Valid: valid})
+		text, err := identity.NewToken(identity.CAFilesIn(dir), identity.TokenSpec{Name: "t", Roles: []identity.Role{role}, GossipKeys: []byte("a key"), Validity: valid})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -56,7 +56,7 @@ func bannedName(arg string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	token, err := identity.ReadToken(text)
+	token, err := identity.ParseToken(text)
 	if err != nil {
 		return "", usage("%w", err)
 	}

@@ -183,7 +183,7 @@ func (m *keyMaker) missing(name string) bool {
 
 func (m *keyMaker) authority() {
 	if m.missing("ca.crt") {
-		m.err = identity.MakeCA(m.folder, max(authorityValidity, 2*m.options.valid))
+		m.err = identity.CreateCA(m.folder, max(authorityValidity, 2*m.options.valid))
 		m.made = append(m.made, "ca.crt", "ca.key")
 	}
 }
@@ -194,7 +194,7 @@ func (m *keyMaker) certificate(name string, roles ...identity.Role) {
 		m.checkExisting(name)
 		return
 	}
-	_, m.err = identity.Issue(m.folder, name, roles, m.hosts(name, roles), m.options.valid, m.options.groups...)
+	_, m.err = identity.IssueCertificate(m.folder, name, roles, m.hosts(name, roles), m.options.valid, m.options.groups...)
 	m.made = append(m.made, name+".crt", name+".key")
 }
 
@@ -202,7 +202,7 @@ func (m *keyMaker) renew(name string, roles []identity.Role) {
 	if m.err != nil {
 		return
 	}
-	renewed, err := identity.Reissue(m.folder, name, roles, m.options.valid, m.options.groups...)
+	renewed, err := identity.ReissueIfDue(m.folder, name, roles, m.options.valid, m.options.groups...)
 	if err != nil {
 		m.renewErr = errors.Join(m.renewErr, fmt.Errorf("cannot renew %s.crt: %w", name, err))
 	} else if renewed {
@@ -216,7 +216,7 @@ func (m *keyMaker) checkExisting(name string) {
 	if m.err != nil || m.renewErr != nil || m.options.name == "" {
 		return
 	}
-	if _, err := identity.Open(mtls.FilesIn(m.folder, name)); err != nil {
+	if _, err := identity.OpenReloader(mtls.FilesIn(m.folder, name)); err != nil {
 		m.err = fmt.Errorf("%w\nThe existing certificate is unusable. Move it and its key away, then run the command again", err)
 	}
 }

@@ -160,7 +160,7 @@ func (o *coordinatorOptions) finish() error {
 		}
 		c.ListenAddr = cmp.Or(c.ListenAddr, sharedListen)
 		c.GossipKeyFile = cmp.Or(c.GossipKeyFile, filepath.Join(o.pki, "gossip.key"))
-		key := identity.AuthorityIn(o.pki).Key
+		key := identity.CAFilesIn(o.pki).Key
 		if _, err := os.Stat(key); err == nil { // a missing file is not an error: the CA's key may be kept offline
 			c.CAKeyFile = cmp.Or(c.CAKeyFile, key)
 		}

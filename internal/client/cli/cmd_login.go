@@ -71,9 +71,9 @@ func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
 	if err != nil {
 		return err
 	}
-	token, err := identity.ReadToken(text)
+	token, err := identity.ParseToken(text)
 	if err == nil {
-		err = token.For(identity.Client, identity.Operator)
+		err = token.RequirePromisedRole(identity.Client, identity.Operator)
 	}
 	if err != nil {
 		return usage("%w", err)
@@ -94,7 +94,7 @@ func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
 		return failed(err)
 	}
 	defer os.RemoveAll(staging)
-	own, err := identity.OpenOwn(staging, token)
+	own, err := identity.OpenCertStore(staging, token)
 	if err != nil {
 		return failed(err)
 	}
@@ -132,9 +132,9 @@ func sharesServer(a, b string) bool {
 
 // refresh asks a coordinator for a new certificate, and saves it. It does nothing if the current
 // certificate is not yet due for renewal.
-func (a *app) refresh(ctx context.Context, own *identity.Own, server string) error {
-	err := own.Refresh(ctx, "", a.logger(a.stderr), func() (identity.Conn, error) {
-		client, err := dial(server, own.Files())
+func (a *app) refresh(ctx context.Context, own *identity.CertStore, server string) error {
+	err := own.RenewIfDue(ctx, "", a.logger(a.stderr), func() (identity.CoordinatorConn, error) {
+		client, err := dial(server, own.TLSFiles())
 		if err != nil {
 			return nil, err
 		}
@@ -176,18 +176,18 @@ func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
 	if err != nil {
 		return failed(err)
 	}
-	own, err := identity.OpenOwn(dir, nil)
+	own, err := identity.OpenCertStore(dir, nil)
 	if err != nil {
 		return failed(err)
 	}
 	o.server = cmp.Or(o.server, server)
 	at, err := serverAddresses(o.server)
-	if err != nil || identity.IsLocal(at) && !sharesServer(at, server) {
+	if err != nil || identity.IsLoopbackAddress(at) && !sharesServer(at, server) {
 		return err
 	}
 	if err := a.refresh(ctx, own, at); err != nil {
 		return failed(fmt.Errorf("the login at %s: %w\nAsk an operator for a new token, then run millrace login", server, err))
 	}
-	o.tls = own.Files()
+	o.tls = own.TLSFiles()
 	return nil
 }

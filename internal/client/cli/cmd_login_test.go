@@ -95,7 +95,7 @@ func TestLogin_FindsLaterStandbyAfterOneDay(t *testing.T) {
 	standby := w.cluster("--pki", "pki", "--store", "store", "--join", leader.coordinator.facts["gossip"])
 	hasJoined := func() bool {
 		token := w.output(leader.ask("admin", "token", "create", "--pki", "pki", "--role", "worker"))
-		return len(must.Get(identity.ReadToken(strings.TrimSpace(token))).Addresses().Servers) == 2
+		return len(must.Get(identity.ParseToken(strings.TrimSpace(token))).Addresses().Servers) == 2
 	}
 	if !harness.Eventually(patience, hasJoined) {
 		t.Fatal("the leader has not found the standby")

@@ -107,10 +107,10 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 // instead, using the certificate authority's key in FOLDER.
 func (a *app) signToken(ctx context.Context, o *tokenOptions) (token string, err error) {
 	if o.ca != "" {
-		spec := identity.TokenSpec{Name: o.name, Roles: o.roles, Groups: o.groups, Valid: o.valid}
+		spec := identity.TokenSpec{Name: o.name, Roles: o.roles, Groups: o.groups, Validity: o.valid}
 		spec.GossipKeys, err = o.gossipKeys()
 		if err == nil {
-			token, err = identity.NewToken(identity.AuthorityIn(o.ca), spec)
+			token, err = identity.NewToken(identity.CAFilesIn(o.ca), spec)
 		}
 		if err != nil {
 			return "", failed(err)

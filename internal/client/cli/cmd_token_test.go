@@ -60,7 +60,7 @@ func TestJoiningByToken(t *testing.T) {
 		t.Errorf("%+v", got)
 	}
 
-	expired, err := identity.NewToken(identity.AuthorityIn(filepath.Join(c.dir, "pki")), identity.TokenSpec{Name: "old", Roles: []identity.Role{identity.Worker}, Valid: 1})
+	expired, err := identity.NewToken(identity.CAFilesIn(filepath.Join(c.dir, "pki")), identity.TokenSpec{Name: "old", Roles: []identity.Role{identity.Worker}, Validity: 1})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -110,9 +110,9 @@ func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(co
 		if !conn.tls.Set() {
 			return usage("a pool needs an operator's certificate for %s: use millrace login, or --pki", conn.server)
 		}
-		keeper, err := identity.Open(conn.tls)
+		keeper, err := identity.OpenReloader(conn.tls)
 		if err == nil {
-			err = keeper.Require(identity.Operator)
+			err = keeper.RequireOwnRole(identity.Operator)
 		}
 		if err != nil {
 			return usage("only an operator can add a pool: %w", err)
@@ -124,10 +124,10 @@ func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(co
 		if slices.ContainsFunc(fleet.GetPools(), func(p *pb.Pool) bool { return p.GetName() == o.name }) {
 			return usage("the cluster already has a pool named %s: choose another --name, or wait two minutes if that pool was killed", o.name)
 		}
-		c := upCluster{conn: conn, user: keeper.Name(), greeting: fmt.Sprintf("The pool joins the cluster at %s.\n", conn.server)}
+		c := upCluster{conn: conn, user: keeper.CommonName(), greeting: fmt.Sprintf("The pool joins the cluster at %s.\n", conn.server)}
 		c.renew = func() error { return a.withConnection(ctx, new(given), func(*connection) error { return nil }) }
 		if o.client.isOwn {
-			c.owner = keeper.Name()
+			c.owner = keeper.CommonName()
 		}
 		return run(ctx, c)
 	})

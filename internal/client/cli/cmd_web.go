@@ -55,7 +55,7 @@ front of it.`,
 	f.Text(&secretFile, "share", "file", "", "serve a read-only page for a team; its link contains the secret from this file, which is created if it is missing")
 	f.Switch(&insecure, "insecure", "let --share listen beyond loopback, where its secret crosses the network without TLS")
 	return a.inPlaces(cmd, func(ctx context.Context, p *places, args []string) error {
-		switch isLocal := identity.IsLocal(listen); {
+		switch isLocal := identity.IsLoopbackAddress(listen); {
 		case secretFile != "" && len(args) > 0:
 			return usage("--share shows all jobs of a cluster, and not only %s: leave out the ID, and add jobs/ID to the link", args[0])
 		case secretFile != "" && !isLocal && !insecure:

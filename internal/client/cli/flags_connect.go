@@ -94,8 +94,8 @@ func (conn *connection) isForeign(job *pb.Job) bool {
 	if !conn.tls.Set() {
 		return false
 	}
-	keeper, err := identity.Open(conn.tls)
-	return err != nil || keeper.Name() != job.GetUser()
+	keeper, err := identity.OpenReloader(conn.tls)
+	return err != nil || keeper.CommonName() != job.GetUser()
 }
 
 // connect creates a client for the coordinators in o.server. If the certificate from `millrace login` is due for
@@ -118,7 +118,7 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 	var owner *ownerCheck
 	// Any user can listen on the default address, so check that the server belongs to the current user.
 	if o.server == "" && !o.tls.Set() {
-		owner = &ownerCheck{TransportCredentials: identity.SameUser()}
+		owner = &ownerCheck{TransportCredentials: identity.SameUserCredentials()}
 		options = append(options, api.WithGRPC(grpc.WithTransportCredentials(owner)))
 	}
 	client, err := dial(server, o.tls, options...)

@@ -63,7 +63,7 @@ const logFileMegabytes, oldLogFiles = 64, 20
 func (a *app) alsoLogTo(path string, logger *slog.Logger) (_ *slog.Logger, flush func()) {
 	file := &lumberjack.Logger{Filename: path, MaxSize: logFileMegabytes, MaxBackups: oldLogFiles, Compress: true}
 	queue := telemetry.NewLogQueue(file, func(to io.Writer) slog.Handler { return a.logHandlerAt(slog.LevelInfo, to) })
-	return queue.LoggerWith(logger.Handler()), queue.Close
+	return queue.TeeLogger(logger.Handler()), queue.Close
 }
 
 func (a *app) logHandler(to io.Writer) slog.Handler { return a.logHandlerAt(a.level, to) }

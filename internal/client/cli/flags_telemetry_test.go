@@ -71,10 +71,10 @@ func (f metrics) value(t *testing.T, name string, values ...string) float64 {
 func useTLS(t *testing.T) *tls.Config {
 	t.Helper()
 	dir := t.TempDir()
-	if err := identity.MakeCA(dir, time.Hour); err != nil {
+	if err := identity.CreateCA(dir, time.Hour); err != nil {
 		t.Fatal(err)
 	}
-	own, err := identity.Issue(dir, "all", mtls.Roles(), []string{"127.0.0.1"}, time.Hour)
+	own, err := identity.IssueCertificate(dir, "all", mtls.Roles(), []string{"127.0.0.1"}, time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -85,7 +85,7 @@ func useTLS(t *testing.T) *tls.Config {
 	t.Setenv("MILLRACE_TLS_CERT", own.Cert)
 	t.Setenv("MILLRACE_TLS_KEY", own.Key)
 	t.Setenv("MILLRACE_TLS_CA", own.CA)
-	reader, err := identity.Issue(dir, "prometheus", []identity.Role{identity.Client}, nil, time.Hour)
+	reader, err := identity.IssueCertificate(dir, "prometheus", []identity.Role{identity.Client}, nil, time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -139,8 +139,8 @@ func (p *places) clusterJobsNamed(ctx context.Context, word string, receipts []*
 // user returns the name in the connection's certificate, or the login name if there is none.
 func (conn *connection) user() string {
 	if conn.tls.Set() {
-		if keeper, err := identity.Open(conn.tls); err == nil {
-			return keeper.Name()
+		if keeper, err := identity.OpenReloader(conn.tls); err == nil {
+			return keeper.CommonName()
 		}
 	}
 	return loginName()

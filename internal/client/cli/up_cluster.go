@@ -52,7 +52,9 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	err = run(ctx, upCluster{
 		conn: &connection{Client: client, server: at.Local, tls: folder.operator()}, user: o.owner(), owner: o.owner(),
 		greeting: ownGreeting(o, folder, at), metrics: s.TelemetryServer().MetricsAddr(),
-		renew: func() error { return identity.RenewOwn(folder.operator(), identity.AuthorityIn(folder.keys()).Key) },
+		renew: func() error {
+			return identity.RenewLocallyIfDue(folder.operator(), identity.CAFilesIn(folder.keys()).Key)
+		},
 	})
 	client.Close()
 	crashed := len(served) > 0

@@ -130,10 +130,10 @@ func (f clusterFolder) makeKeys(owner string) error {
 		return m.err
 	}
 	operator := f.operator()
-	// Remove the old files first. If the owner is named "operator", identity.Issue writes to these same paths.
+	// Remove the old files first. If the owner is named "operator", identity.IssueCertificate writes to these same paths.
 	_ = os.Remove(operator.Cert)
 	_ = os.Remove(operator.Key)
-	made, err := identity.Issue(f.keys(), owner, []identity.Role{identity.Operator}, nil, defaultValidity)
+	made, err := identity.IssueCertificate(f.keys(), owner, []identity.Role{identity.Operator}, nil, defaultValidity)
 	if err != nil {
 		return err
 	}
@@ -183,7 +183,7 @@ func (at clusterAddresses) nearest() string {
 // matches reports whether a value of --server names this coordinator.
 func (at clusterAddresses) matches(server string) bool {
 	server, _ = serverAddresses(server) // an invalid address matches nothing
-	sameMachine := gossip.HostOf(server) == at.Machine || at.isHere() && identity.IsLocal(server)
+	sameMachine := gossip.HostFromAddress(server) == at.Machine || at.isHere() && identity.IsLoopbackAddress(server)
 	return sharesServer(server, at.Advertised+","+at.nearest()) || sameMachine && portOf(server) == portOf(at.Local)
 }
 

@@ -25,7 +25,7 @@ const hostLabel = "millrace-run"
 // useHosts sets up the options for running a job on the hosts in --ssh. Flags such as --slots and --max-memory
 // then apply to each host. A dry run ignores --ssh.
 func (o *runOptions) useHosts(spec *pb.JobSpec) (err error) {
-	if err := shuffle.CheckPort(o.exchangePort); err != nil {
+	if err := shuffle.CheckPortFlag(o.exchangePort); err != nil {
 		return usage("%w", err)
 	}
 	if o.hosts == "" || o.dryRun {
@@ -59,7 +59,7 @@ func (o *runOptions) useHosts(spec *pb.JobSpec) (err error) {
 func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) error {
 	gpus, err := gpu.Find(c.GPUDevices)
 	if err == nil {
-		err = c.Supervisor.Started(s)
+		err = c.Supervisor.ReportStarted(s)
 	}
 	if err != nil {
 		return failed(err)
@@ -68,8 +68,8 @@ func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) err
 	defer stop()
 	go func() {
 		select {
-		case <-c.Supervisor.Drain:
-		case <-c.Supervisor.Stop:
+		case <-c.Supervisor.DrainRequested:
+		case <-c.Supervisor.StopRequested:
 		case <-ctx.Done():
 		}
 		stop()
@@ -92,7 +92,7 @@ func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) err
 		Functions:      c.Functions,
 		Supervisor:     c.Supervisor,
 		Logger:         c.Logger,
-		ShuffleNetwork: shuffle.Network{Listen: c.ExchangeAddress()},
+		ShuffleNetwork: shuffle.NetworkConfig{ListenAddress: c.ExchangeAddress()},
 	})
 	// The worker was stopped. Return an error, so that the user's machine reassigns the worker's batches at once.
 	if ctx.Err() != nil {

@@ -72,7 +72,7 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 	c = &r.Config
 	files := tunnel.files
 	if !c.Tunneled {
-		if files, err = c.GossipPorts.Files(); err != nil {
+		if files, err = c.GossipPorts.DuplicateFiles(); err != nil {
 			return failed(err)
 		}
 	}
@@ -81,11 +81,11 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 	}
 	reserve := memoryReserve(c.MemoryBytes)
 	status, err := supervisor.Run(supervisor.Config{
-		Settings: childSettings{*c, a.command, a.level, a.logFormat, a.json}, Files: files,
-		MemoryBytes: c.MemoryBytes + reserve,
-		MemoryName:  fmt.Sprintf("its --max-memory of %d MiB plus a reserve of %d MiB", c.MemoryBytes>>20, reserve>>20),
-		Patience:    c.IdleExit,
-		Drain:       ctx.Done(), Stop: a.stopNow.Done(), Kill: tunnel.kill, Logger: logger.With("worker", c.Name),
+		ChildSettings: childSettings{*c, a.command, a.level, a.logFormat, a.json}, InheritedFiles: files,
+		MaxMemoryBytes:   c.MemoryBytes + reserve,
+		MemoryLimitLabel: fmt.Sprintf("its --max-memory of %d MiB plus a reserve of %d MiB", c.MemoryBytes>>20, reserve>>20),
+		RestartTimeout:   c.IdleExit,
+		DrainRequested:   ctx.Done(), StopRequested: a.stopNow.Done(), KillRequested: tunnel.kill, Logger: logger.With("worker", c.Name),
 	})
 	if err != nil {
 		// Remove leftover temporary files now, because no further child will start and do so.
@@ -106,7 +106,7 @@ func (a *app) childMain(ctx context.Context) int {
 	// supervisor would take that for a crash.
 	ctx, _ = untilHangup(ctx)
 	var s childSettings
-	child, err := supervisor.Join(&s)
+	child, err := supervisor.AttachChild(&s)
 	if err != nil {
 		return a.report(failed(err))
 	}
@@ -121,7 +121,7 @@ func (a *app) childMain(ctx context.Context) int {
 	a.flushTraces()
 	// Tell the supervisor that this exit is orderly. The call is not deferred, because a panic must count as a
 	// crash.
-	child.Exits()
+	child.AnnounceExit()
 	return a.report(inOneLine(err))
 }
 
@@ -143,9 +143,9 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	}
 	bucket.SetDownloads(c.TempDir, c.TempBytes)
 	if c.Tunneled {
-		err = joinTunnel(&c, child.Files[0])
+		err = joinTunnel(&c, child.InheritedFiles[0])
 	} else {
-		c.GossipPorts, err = gossip.Inherit(child.Files)
+		c.GossipPorts, err = gossip.SocketsFromFiles(child.InheritedFiles)
 	}
 	if err != nil {
 		return failed(err)
@@ -155,12 +155,12 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 		saving.Lock()
 		defer saving.Unlock()
 		change()
-		_ = child.Started(s) // can't fail: these settings were encoded before
+		_ = child.ReportStarted(s) // can't fail: these settings were encoded before
 	}
 	c.OnHomeChanged = func(home server.HomeCluster) { saveForNextChild(func() { s.Worker.Home = home }) }
 	// Save renewed keys for the next child. It may be unable to get new keys, because the token may have expired
 	// by then.
-	c.OnKeysRenewed = func(keys identity.Content) { saveForNextChild(func() { s.Worker.Keys = keys }) }
+	c.OnKeysRenewed = func(keys identity.CredentialFiles) { saveForNextChild(func() { s.Worker.Keys = keys }) }
 	limitWorkerMemory(c.MemoryBytes)
 	if c.Tunneled && c.Labels[hostLabel] != "" {
 		return a.runHost(ctx, c, s)
@@ -177,8 +177,8 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 		return startError(ctx, err)
 	}
 	// Save the actual addresses. If port 0 selected a free port, the next child then uses the same port.
-	s.Worker.Watch = telemetry.Addresses{Metrics: watched.MetricsAddr(), Profiles: watched.ProfilesAddr()}
-	if err = child.Started(s); err == nil && child.Crash == nil {
+	s.Worker.Watch = telemetry.ListenAddresses{Metrics: watched.MetricsAddr(), Profiles: watched.ProfilesAddr()}
+	if err = child.ReportStarted(s); err == nil && child.PreviousCrash == nil {
 		err = a.printStartupValues([]startupValue{{"name", w.Name()}, {"gossip", w.GossipAddr()}, {"metrics", s.Worker.Watch.Metrics}, {"pprof", s.Worker.Watch.Profiles}})
 	}
 	if err != nil {
@@ -194,13 +194,13 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	go func() {
 		select {
 		case <-ctx.Done():
-		case <-child.Drain:
+		case <-child.DrainRequested:
 		case <-running.Done():
 			return
 		}
 		w.Drain(0)
 		select {
-		case <-child.Stop:
+		case <-child.StopRequested:
 			// Any signal will do as the cause, because the supervisor sets the exit status from the signal that it
 			// received.
 			stop(interrupted{os.Interrupt})

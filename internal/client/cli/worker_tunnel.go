@@ -37,7 +37,7 @@ func (a *app) openTunnel(ctx context.Context, c *server.Config) (context.Context
 	// Discard these settings, because they may come from a config file that this host has for another cluster.
 	c.Join = nil
 	c.TLS = identity.Files{}
-	c.Watch = telemetry.Addresses{}
+	c.Watch = telemetry.ListenAddresses{}
 	ctx, drain := context.WithCancelCause(ctx)
 	stopNow, stop := context.WithCancelCause(a.stopNow)
 	a.stopNow = stopNow

@@ -236,7 +236,7 @@ func (c *Cluster) listen(socket string) {
 }
 
 // Stored returns the job that remains after the cluster was closed, or nil if there is none. Some of the job's
-// objects may be in Config.Folder.
+// objects may be in Config.OutputDir.
 func (c *Cluster) Stored() *coordinator.StoredJob { return c.coordinator.AwaitStoredJob() }
 
 // keepsFiles reports whether the worker must leave the job's uncommitted output files in place when it stops.
@@ -272,7 +272,7 @@ func (c *Cluster) startHosts(config Config) (err error) {
 	hosts := *config.Origin
 	hosts.Output = func(entry *pb.LogEntry) {
 		// The job's number is always 1, because this cluster runs only one job.
-		c.hostLogs.Relay(1, entry)
+		c.hostLogs.AppendForwarded(1, entry)
 		if config.ProgramOutput != nil {
 			config.ProgramOutput(entry)
 		}

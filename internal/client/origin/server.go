@@ -70,7 +70,7 @@ type Server struct {
 	searches    *semaphore.Weighted // limits concurrent calls of FindRecord
 	sent        atomic.Int64        // bytes sent to hosts in this run; see packer.ofRun
 	// authority issues the certificates with which the hosts of this run read each other's exchange data.
-	authority func() (*identity.Throwaway, error)
+	authority func() (*identity.EphemeralCA, error)
 
 	mu          sync.Mutex // guards the changing fields of hosts
 	hosts       []*host
@@ -118,7 +118,7 @@ func newServer(config Config, c *coordinator.Coordinator, objects store.Store) *
 		config:      config,
 		coordinator: c,
 		searches:    semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0))),
-		authority:   sync.OnceValues(identity.NewThrowaway),
+		authority:   sync.OnceValues(identity.NewEphemeralCA),
 	}
 	s.hostChanged.L = &s.mu
 	for i, h := range config.Hosts {
@@ -254,7 +254,7 @@ func (s *Server) GetSetup(ctx context.Context, _ *originpb.GetSetupRequest) (*or
 	}
 	authority, err := s.authority()
 	if err == nil {
-		setup.Keys, err = authority.IssueWorker(s.caller(ctx).worker)
+		setup.Keys, err = authority.IssueWorkerCredentials(s.caller(ctx).worker)
 	}
 	return setup, err
 }

@@ -45,7 +45,7 @@ func RunHost(ctx context.Context, config agent.Config) error {
 		if err := enterWorkDir(ctx, client); err != nil {
 			return fmt.Errorf("copy the program's files: %w", err)
 		}
-		config.ShuffleNetwork, err = hostExchange(config.ShuffleNetwork.Listen, client.Setup.GetKeys())
+		config.ShuffleNetwork, err = hostExchange(config.ShuffleNetwork.ListenAddress, client.Setup.GetKeys())
 		if err != nil {
 			return err
 		}
@@ -59,15 +59,15 @@ func RunHost(ctx context.Context, config agent.Config) error {
 
 // hostExchange returns the network over which the hosts of one run exchange data. It is secured with the keys that
 // the origin has sent.
-func hostExchange(listen string, keys identity.Content) (shuffle.Network, error) {
+func hostExchange(listen string, keys identity.CredentialFiles) (shuffle.NetworkConfig, error) {
 	if len(keys) == 0 {
-		return shuffle.Network{}, nil
+		return shuffle.NetworkConfig{}, nil
 	}
-	_, keeper, err := identity.OwnInMemory(keys, nil)
+	_, keeper, err := identity.NewInMemoryCertStore(keys, nil)
 	if err != nil {
-		return shuffle.Network{}, fmt.Errorf("read the keys for exchanges: %w", err)
+		return shuffle.NetworkConfig{}, fmt.Errorf("read the keys for exchanges: %w", err)
 	}
-	return shuffle.Secured(listen, keeper), nil
+	return shuffle.TLSNetworkConfig(listen, keeper), nil
 }
 
 // enterWorkDir fetches the programs' files from the origin. It then sets this process's working directory and

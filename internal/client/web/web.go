@@ -75,7 +75,7 @@ func (s *Site) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	first, _, hasSlash := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
 	switch {
 	// Refuse other host names. This prevents DNS rebinding, in which an attacker's name resolves to this machine.
-	case !identity.IsLocal(net.JoinHostPort(host, "")):
+	case !identity.IsLoopbackAddress(net.JoinHostPort(host, "")):
 		http.Error(w, "use the address that millrace printed", http.StatusMisdirectedRequest)
 	case s.origins.Check(r) != nil:
 		http.Error(w, "the request comes from another site", http.StatusForbidden)

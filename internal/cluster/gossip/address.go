@@ -49,10 +49,10 @@ func splitAddress(address string) (host string, port uint16, err error) {
 	return host, uint16(n), nil
 }
 
-// splitAdvertise parses "host:port" or "host". Without a port it returns port 0, which stands for the listening
+// splitAdvertiseAddress parses "host:port" or "host". Without a port it returns port 0, which stands for the listening
 // port.
-func splitAdvertise(advertise string) (host string, port uint16, err error) {
-	if HostOf(advertise) == advertise {
+func splitAdvertiseAddress(advertise string) (host string, port uint16, err error) {
+	if HostFromAddress(advertise) == advertise {
 		return advertise, 0, nil
 	}
 	return splitAddress(advertise)
@@ -64,17 +64,17 @@ func splitAdvertise(advertise string) (host string, port uint16, err error) {
 //  1. the host in the argument advertise, which is "host" or "host:port"
 //  2. the host in the argument bind, unless it is a wildcard
 //  3. the local address of the route to one of the join addresses
-//  4. this machine's best address (see bestAddress)
+//  4. this machine's best address (see mostReachableAddress)
 //
 // It resolves names but sends no packet to a member. It skips a join address that doesn't
 // resolve, because the name may appear later.
 func AdvertisedHost(ctx context.Context, advertise, bind string, join []string) (string, error) {
-	return Resolver(nil).advertisedHost(ctx, advertise, bind, join, ownAddresses())
+	return Resolver(nil).advertisedHost(ctx, advertise, bind, join, interfaceAddresses())
 }
 
-func (r Resolver) advertisedHost(ctx context.Context, advertise, bind string, join []string, own []netip.Addr) (string, error) {
+func (r Resolver) advertisedHost(ctx context.Context, advertise, bind string, join []string, localAddresses []netip.Addr) (string, error) {
 	if advertise != "" {
-		host, _, err := splitAdvertise(advertise)
+		host, _, err := splitAdvertiseAddress(advertise)
 		if err == nil && host == "" {
 			err = fmt.Errorf("%q names no host", advertise)
 		}
@@ -87,16 +87,16 @@ func (r Resolver) advertisedHost(ctx context.Context, advertise, bind string, jo
 	if !isWildcard(host) {
 		return host, nil
 	}
-	targets, err := parseTargets(join)
+	seeds, err := parseSeedTargets(join)
 	if err != nil {
 		return "", err
 	}
-	for _, t := range targets {
-		if a, ok := r.sourceAddress(ctx, t); ok {
+	for _, t := range seeds {
+		if a, ok := r.localAddressForRoute(ctx, t); ok {
 			return a.String(), nil
 		}
 	}
-	return bestAddress(own).String(), nil
+	return mostReachableAddress(localAddresses).String(), nil
 }
 
 // AdvertisedAddresses returns the "host:port" addresses at which other machines can reach a server, best first.
@@ -106,11 +106,11 @@ func (r Resolver) advertisedHost(ctx context.Context, advertise, bind string, jo
 // of the other family follows, for peers that have only that family. The port is taken from the argument advertise
 // if that includes a port, and otherwise from the listening address.
 func AdvertisedAddresses(ctx context.Context, advertise, bind string) ([]string, error) {
-	hosts, err := advertisedHosts(ctx, advertise, bind, ownAddresses())
+	hosts, err := advertisedHosts(ctx, advertise, bind, interfaceAddresses())
 	if err != nil {
 		return nil, fmt.Errorf("find the address to advertise: %w", err)
 	}
-	_, port, err := splitAdvertise(advertise)
+	_, port, err := splitAdvertiseAddress(advertise)
 	if port == 0 {
 		_, port, err = splitAddress(bind)
 	}
@@ -123,26 +123,26 @@ func AdvertisedAddresses(ctx context.Context, advertise, bind string) ([]string,
 	return hosts, nil
 }
 
-// HostOf returns the host of "host:port" or "host".
-func HostOf(address string) string {
+// HostFromAddress returns the host of "host:port" or "host".
+func HostFromAddress(address string) string {
 	if host, _, err := net.SplitHostPort(address); err == nil {
 		return host
 	}
 	return address
 }
 
-func advertisedHosts(ctx context.Context, advertise, bind string, own []netip.Addr) ([]string, error) {
-	host, err := Resolver(nil).advertisedHost(ctx, advertise, bind, nil, own)
+func advertisedHosts(ctx context.Context, advertise, bind string, localAddresses []netip.Addr) ([]string, error) {
+	host, err := Resolver(nil).advertisedHost(ctx, advertise, bind, nil, localAddresses)
 	if err != nil {
 		return nil, err
 	}
-	listened := HostOf(bind)
+	listened := HostFromAddress(bind)
 	if bound, _ := netip.ParseAddr(listened); advertise != "" || !isWildcard(listened) || bound.Is4() {
 		return []string{host}, nil
 	}
-	best := bestAddress(own)
-	others := slices.DeleteFunc(slices.Clone(own), func(a netip.Addr) bool { return a.Is4() == best.Is4() })
-	if other := bestAddress(others); rank(other) > 0 {
+	best := mostReachableAddress(localAddresses)
+	others := slices.DeleteFunc(slices.Clone(localAddresses), func(a netip.Addr) bool { return a.Is4() == best.Is4() })
+	if other := mostReachableAddress(others); reachabilityRank(other) > 0 {
 		return []string{host, other.String()}, nil
 	}
 	return []string{host}, nil
@@ -154,12 +154,12 @@ func isWildcard(host string) bool {
 	return host == "" || err == nil && a.IsUnspecified()
 }
 
-// sourceAddress returns the local address of the kernel's route to a target. It sends no
+// localAddressForRoute returns the local address of the kernel's route to a target. It sends no
 // packet to the target.
-func (r Resolver) sourceAddress(ctx context.Context, t target) (netip.Addr, bool) {
-	found, _ := r.Resolve(ctx, t.host)
+func (r Resolver) localAddressForRoute(ctx context.Context, seed seedTarget) (netip.Addr, bool) {
+	found, _ := r.Resolve(ctx, seed.host)
 	for _, a := range found {
-		c, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(netip.AddrPortFrom(a, t.port)))
+		c, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(netip.AddrPortFrom(a, seed.port)))
 		if err != nil {
 			continue
 		}
@@ -170,12 +170,12 @@ func (r Resolver) sourceAddress(ctx context.Context, t target) (netip.Addr, bool
 	return netip.Addr{}, false
 }
 
-// IsOwn reports whether an address belongs to a network interface of this machine.
-func IsOwn(a netip.Addr) bool { return slices.Contains(ownAddresses(), a.Unmap()) }
+// IsInterfaceAddress reports whether an address belongs to a network interface of this machine.
+func IsInterfaceAddress(a netip.Addr) bool { return slices.Contains(interfaceAddresses(), a.Unmap()) }
 
-// ownAddresses returns the addresses of this machine's interfaces, or none if they can't be
+// interfaceAddresses returns the addresses of this machine's interfaces, or none if they can't be
 // listed.
-func ownAddresses() (own []netip.Addr) {
+func interfaceAddresses() (own []netip.Addr) {
 	addrs, _ := net.InterfaceAddrs()
 	for _, a := range addrs {
 		if p, err := netip.ParsePrefix(a.String()); err == nil {
@@ -185,20 +185,20 @@ func ownAddresses() (own []netip.Addr) {
 	return own
 }
 
-// bestAddress picks the address at which other machines are most likely to reach this machine. It prefers IPv4 to
+// mostReachableAddress picks the address at which other machines are most likely to reach this machine. It prefers IPv4 to
 // IPv6, because few fleets are IPv6-only. Within a family, it prefers private addresses to public ones. It falls
 // back to loopback.
-func bestAddress(own []netip.Addr) netip.Addr {
+func mostReachableAddress(own []netip.Addr) netip.Addr {
 	best := netip.AddrFrom4([4]byte{127, 0, 0, 1})
 	for _, a := range own {
-		if rank(a) > rank(best) {
+		if reachabilityRank(a) > reachabilityRank(best) {
 			best = a
 		}
 	}
 	return best
 }
 
-func rank(a netip.Addr) int {
+func reachabilityRank(a netip.Addr) int {
 	if !a.IsGlobalUnicast() {
 		return 0
 	}
@@ -212,8 +212,8 @@ func rank(a netip.Addr) int {
 	return n
 }
 
-// resolveOne returns one of a host's addresses. It prefers the IP family of the bind address.
-func (r Resolver) resolveOne(ctx context.Context, host string, bind netip.Addr) (netip.Addr, error) {
+// resolvePreferringFamily returns one of a host's addresses. It prefers the IP family of the bind address.
+func (r Resolver) resolvePreferringFamily(ctx context.Context, host string, bind netip.Addr) (netip.Addr, error) {
 	found, err := r.Resolve(ctx, host)
 	if err != nil {
 		return netip.Addr{}, err

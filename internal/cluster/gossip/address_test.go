@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-func TestAdvertisedHost(t *testing.T) {
+func TestAdvertisedHost_PrefersAdvertiseThenBindThenRoute(t *testing.T) {
 	var resolve Resolver = func(_ context.Context, host string) ([]netip.Addr, error) {
 		if host == "here.example" {
 			return []netip.Addr{netip.MustParseAddr("::ffff:127.0.0.9")}, nil
@@ -44,7 +44,7 @@ func TestAdvertisedHost(t *testing.T) {
 	}
 }
 
-func TestAdvertisedHostRejectsBadSeeds(t *testing.T) {
+func TestAdvertisedHost_RejectsMalformedSeed(t *testing.T) {
 	_, err := AdvertisedHost(t.Context(), "", ":0", []string{"127.0.0.1:7", "foo"})
 	if err == nil || !strings.Contains(err.Error(), `join "foo" is not HOST:PORT`) {
 		t.Errorf("got %v, want an error about the seed foo", err)
@@ -52,7 +52,7 @@ func TestAdvertisedHostRejectsBadSeeds(t *testing.T) {
 }
 
 // Without any hint, AdvertisedHost returns an address that this machine can listen on.
-func TestDefaultHostIsLocal(t *testing.T) {
+func TestAdvertisedHost_DefaultsToAddressOfThisMachine(t *testing.T) {
 	host, err := AdvertisedHost(t.Context(), "", ":0", nil)
 	if err != nil {
 		t.Fatal(err)
@@ -64,16 +64,16 @@ func TestDefaultHostIsLocal(t *testing.T) {
 	l.Close()
 }
 
-func TestPrivateIPv4RanksFirst(t *testing.T) {
+func TestAdvertisedHost_PrefersPrivateIPv4(t *testing.T) {
 	order := []string{"::1", "2001:db8::1", "fd00::1", "203.0.113.5", "10.0.0.1"}
 	for i := range order[1:] {
-		if rank(netip.MustParseAddr(order[i])) >= rank(netip.MustParseAddr(order[i+1])) {
+		if reachabilityRank(netip.MustParseAddr(order[i])) >= reachabilityRank(netip.MustParseAddr(order[i+1])) {
 			t.Errorf("%s ranks at least as high as %s", order[i], order[i+1])
 		}
 	}
 }
 
-func TestAdvertisedHostsCoverIPv4AndIPv6(t *testing.T) {
+func TestAdvertisedAddresses_IncludeIPv4AndIPv6(t *testing.T) {
 	own := []netip.Addr{}
 	for _, a := range []string{"127.0.0.1", "::1", "fe80::1", "2001:db8::1", "fd00::1", "203.0.113.5", "10.0.0.1"} {
 		own = append(own, netip.MustParseAddr(a))
@@ -103,7 +103,7 @@ func TestAdvertisedHostsCoverIPv4AndIPv6(t *testing.T) {
 
 // The advertised addresses use the port from the advertise argument. If that port is absent or 0, they use the
 // listening port.
-func TestAdvertisedAddresses(t *testing.T) {
+func TestAdvertisedAddresses_DefaultToListeningPort(t *testing.T) {
 	for _, c := range []struct{ advertise, bind, want string }{
 		{"example.org", "[::]:70", "example.org:70"},
 		{"example.org:443", "[::]:70", "example.org:443"},
@@ -125,7 +125,7 @@ func TestAdvertisedAddresses(t *testing.T) {
 }
 
 // A wildcard listener advertises at most one address per IP family.
-func TestAdvertisedAddressesOfThisMachine(t *testing.T) {
+func TestAdvertisedAddresses_AtMostOnePerIPFamily(t *testing.T) {
 	for listen, most := range map[string]int{"[::]:7": 2, "0.0.0.0:7": 1, "127.0.0.1:7": 1, "[::1]:7": 1} {
 		got, err := AdvertisedAddresses(t.Context(), "", listen)
 		if err != nil || len(got) < 1 || len(got) > most {
@@ -140,15 +140,15 @@ func TestAdvertisedAddressesOfThisMachine(t *testing.T) {
 	}
 }
 
-func TestDefaultProfileDependsOnTheAddress(t *testing.T) {
+func TestTimingProfile_DefaultsToLocalOnLoopback(t *testing.T) {
 	for address, isLocal := range map[string]bool{"127.0.0.1": true, "::1": true, "10.0.0.1": false} {
-		p, err := profileOf("", net.ParseIP(address))
-		if err != nil || (p.maxRetry == local().maxRetry) != isLocal {
+		p, err := selectTimingProfile("", net.ParseIP(address))
+		if err != nil || (p.maxJoinBackoff == localTimingProfile().maxJoinBackoff) != isLocal {
 			t.Errorf("%s: got the error %v or the wrong profile; want local = %v", address, err, isLocal)
 		}
 	}
 	for _, name := range []string{"lan", "wan", "local"} {
-		if _, err := profileOf(name, nil); err != nil {
+		if _, err := selectTimingProfile(name, nil); err != nil {
 			t.Error(err)
 		}
 	}

@@ -31,29 +31,29 @@ import (
 	"github.com/millrace/millrace/internal/base/connlimit"
 )
 
-// label is in every packet. It keeps other programs that use memberlist out of the cluster.
-const label = "millrace/1"
+// packetLabel is in every packet. It keeps other programs that use memberlist out of the cluster.
+const packetLabel = "millrace/1"
 
 // Gossip is this process's membership in the cluster.
 type Gossip struct {
-	config     Config
-	profile    profile
-	list       *memberlist.Memberlist
-	listReader *listReader
-	meta       atomic.Pointer[[]byte] // this member's encoded metadata
-	table      table
-	keys       *KeyFile // nil without keys
-	warnings   connlimit.LogLimit
-	log        *slog.Logger
-	own        []netip.AddrPort // the advertised address, then the bound one
-	changed    chan struct{}    // signals that a member joined, left or changed
-	ended      chan struct{}    // signals that a member died or left
+	config          Config
+	timing          timingProfile
+	memberlist      *memberlist.Memberlist
+	stateReader     *memberStateReader
+	encodedMetadata atomic.Pointer[[]byte] // this member's encoded metadata
+	members         memberTable
+	keys            *KeyFile // nil without keys
+	warningLimit    connlimit.LogLimit
+	log             *slog.Logger
+	ownAddresses    []netip.AddrPort // the advertised address, then the bound one
+	memberChanged   chan struct{}    // signals that a member joined, left or changed
+	memberDeparted  chan struct{}    // signals that a member died or left
 
-	seeds  atomic.Value // the result of Seeds
-	joined atomic.Bool  // the result of Joined
+	resolvedSeeds atomic.Value // the result of Seeds
+	hasJoined     atomic.Bool  // the result of Joined
 
-	alive context.Context // when this context ends, Run stops and outgoing connections are closed
-	end   context.CancelFunc
+	lifetime context.Context // when this context ends, Run stops and outgoing connections are closed
+	stop     context.CancelFunc
 
 	mu     sync.Mutex // held while the memberlist is read, updated, left or shut down
 	closed bool
@@ -61,72 +61,72 @@ type Gossip struct {
 
 // Start binds the ports and begins to answer other members. Call Run to join the cluster.
 func Start(ctx context.Context, c Config) (*Gossip, error) {
-	if err := c.check(); err != nil {
+	if err := c.validate(); err != nil {
 		return nil, fmt.Errorf("gossip: %w", err)
 	}
-	meta, err := encodeMeta(c.member(0, LogName{}))
+	meta, err := encodeMetadata(c.toMember(0, LogName{}))
 	if err != nil {
 		return nil, err
 	}
-	g := &Gossip{config: c, log: cmp.Or(c.Logger, slog.Default()), changed: make(chan struct{}, 1), ended: make(chan struct{}, 1)}
-	g.meta.Store(&meta)
+	g := &Gossip{config: c, log: cmp.Or(c.Logger, slog.Default()), memberChanged: make(chan struct{}, 1), memberDeparted: make(chan struct{}, 1)}
+	g.encodedMetadata.Store(&meta)
 	if c.KeyFile != "" {
-		g.keys, err = OpenKeys("gossip", c.KeyFile, g.log)
+		g.keys, err = OpenKeyFile("gossip", c.KeyFile, g.log)
 	} else if c.ReadKeys != nil {
-		g.keys, err = openKeys("gossip", "", c.ReadKeys, g.log)
+		g.keys, err = newKeyFile("gossip", "", c.ReadKeys, g.log)
 	}
 	if err != nil {
 		return nil, err
 	}
-	g.alive, g.end = context.WithCancel(context.WithoutCancel(ctx))
-	if err := g.start(ctx); err != nil {
-		g.end()
+	g.lifetime, g.stop = context.WithCancel(context.WithoutCancel(ctx))
+	if err := g.startMemberlist(ctx); err != nil {
+		g.stop()
 		return nil, err
 	}
 	return g, nil
 }
 
-func (g *Gossip) start(ctx context.Context) error {
-	bind, advertised, err := g.config.addresses(ctx)
+func (g *Gossip) startMemberlist(ctx context.Context) error {
+	bind, advertised, err := g.config.resolveAddresses(ctx)
 	if err != nil {
 		return err
 	}
-	g.profile, err = profileOf(g.config.Profile, advertised.Addr().AsSlice())
+	g.timing, err = selectTimingProfile(g.config.TimingProfile, advertised.Addr().AsSlice())
 	if err != nil {
 		return err
 	}
-	c := *g.profile.base
-	c.Logger = log.New(libraryLog{g}, "", 0)
-	ports := g.config.Ports
-	if ports == nil {
-		if ports, err = bindPorts(bind); err != nil {
+	c := *g.timing.memberlistConfig
+	c.Logger = log.New(memberlistLogWriter{g}, "", 0)
+	sockets := g.config.BoundSockets
+	if sockets == nil {
+		if sockets, err = bindTCPAndUDP(bind); err != nil {
 			return err
 		}
 	}
-	t := newTransport(g.alive, ports, g.config.SameUser, g.log)
-	port := ports.number()
+	t := newTransport(g.lifetime, sockets, g.config.RequireSameUser, g.log)
+	port := sockets.port()
 	advertised = netip.AddrPortFrom(advertised.Addr(), cmp.Or(advertised.Port(), port))
-	g.own = []netip.AddrPort{advertised, netip.AddrPortFrom(bind.Addr(), port)}
-	c.Name = gossipName(g.config.Name, g.config.Incarnation)
-	c.Label = label
+	g.ownAddresses = []netip.AddrPort{advertised, netip.AddrPortFrom(bind.Addr(), port)}
+	c.Name = formatNodeName(g.config.Name, g.config.Incarnation)
+	c.Label = packetLabel
 	c.Transport = t
 	c.BindPort = int(port)
 	c.AdvertiseAddr = advertised.Addr().String()
 	c.AdvertisePort = int(advertised.Port())
 	c.EnableCompression = false // compression costs more than it saves on packets this small
-	c.Delegate = delegate{g}
-	c.Events = delegate{g}
+	c.Delegate = memberlistDelegate{g}
+	c.Events = memberlistDelegate{g}
 	if g.keys != nil {
-		c.Keyring = g.keys.ring
+		c.Keyring = g.keys.keyring
 	}
-	g.list, err = memberlist.Create(&c)
+	g.memberlist, err = memberlist.Create(&c)
 	if err != nil {
 		t.Shutdown() //nolint:errcheck // it never fails
 		return fmt.Errorf("gossip: %w", err)
 	}
-	g.listReader, err = newListReader(t, c.Keyring)
+	g.stateReader, err = newMemberStateReader(t, c.Keyring)
 	if err != nil {
-		g.list.Shutdown() //nolint:errcheck // err is the cause
+		g.memberlist.Shutdown() //nolint:errcheck // err is the cause
 		return fmt.Errorf("gossip: %w", err)
 	}
 	return nil
@@ -136,30 +136,30 @@ func (g *Gossip) start(ctx context.Context) error {
 // done or after Leave, once its goroutines have ended. To leave gracefully, call Leave before
 // cancelling ctx. Otherwise the other members consider this one dead.
 func (g *Gossip) Run(ctx context.Context) error {
-	defer context.AfterFunc(ctx, g.end)()
-	j := &joiner{Gossip: g, answered: make(map[netip.AddrPort]time.Time)}
-	j.targets, _ = parseTargets(g.config.Join) // this can't fail, because Start has validated the addresses
+	defer context.AfterFunc(ctx, g.stop)()
+	j := &seedJoiner{Gossip: g, lastContactAt: make(map[netip.AddrPort]time.Time)}
+	j.seedTargets, _ = parseSeedTargets(g.config.SeedAddresses) // this can't fail, because Start has validated the addresses
 	var work sync.WaitGroup
-	work.Go(func() { j.run(g.alive) })
+	work.Go(func() { j.run(g.lifetime) })
 	if g.keys != nil {
-		work.Go(func() { g.keys.Follow(g.alive) })
+		work.Go(func() { g.keys.ReloadOnChange(g.lifetime) })
 	}
-	g.watchList()
+	g.refreshMembersLoop()
 	work.Wait()
 	return g.close()
 }
 
-// watchList keeps the member table up to date until gossip stops. It refreshes the table after each memberlist
+// refreshMembersLoop keeps the member table up to date until gossip stops. It refreshes the table after each memberlist
 // event. It also refreshes periodically, because memberlist sends no event when a member becomes suspect.
-func (g *Gossip) watchList() {
+func (g *Gossip) refreshMembersLoop() {
 	for {
 		select {
-		case <-g.alive.Done():
+		case <-g.lifetime.Done():
 			return
-		case <-g.changed:
+		case <-g.memberChanged:
 		case <-time.After(g.refreshInterval()):
 		}
-		g.refresh()
+		g.refreshMembers()
 	}
 }
 
@@ -168,107 +168,107 @@ func (g *Gossip) watchList() {
 // suspicions, and refreshes only to drop the members that memberlist has forgotten.
 func (g *Gossip) refreshInterval() time.Duration {
 	if g.config.Role == Worker {
-		return g.profile.base.GossipToTheDeadTime
+		return g.timing.memberlistConfig.GossipToTheDeadTime
 	}
-	scale := max(1, math.Log10(float64(g.list.NumMembers())))
-	return time.Duration(scale * float64(g.profile.base.ProbeInterval))
+	scale := max(1, math.Log10(float64(g.memberlist.NumMembers())))
+	return time.Duration(scale * float64(g.timing.memberlistConfig.ProbeInterval))
 }
 
-// refresh copies memberlist's current state into the table.
-func (g *Gossip) refresh() {
+// refreshMembers copies memberlist's current state into the table.
+func (g *Gossip) refreshMembers() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.closed {
 		return
 	}
-	nodes, err := g.listReader.read()
+	nodes, err := g.stateReader.readNodes()
 	if err != nil {
-		g.warn("can't read the gossip member list", "error", err.Error())
+		g.warnRateLimited("can't read the gossip member list", "error", err.Error())
 		return
 	}
-	if g.table.update(g.decode(nodes), g.log) {
-		wake(g.ended)
+	if g.members.update(g.decodeMembers(nodes), g.log) {
+		trySignal(g.memberDeparted)
 	}
 }
 
-// decode converts memberlist's nodes to Members, keyed by gossipName. It skips this process, and nodes with
+// decodeMembers converts memberlist's nodes to Members, keyed by formatNodeName. It skips this process, and nodes with
 // invalid metadata.
-func (g *Gossip) decode(nodes []*memberlist.Node) map[string]Member {
+func (g *Gossip) decodeMembers(nodes []*memberlist.Node) map[string]Member {
 	members := make(map[string]Member, len(nodes))
 	for _, n := range nodes {
-		if m, err := memberOf(n); err == nil {
+		if m, err := memberFromNode(n); err == nil {
 			members[n.Name] = m
 		} else {
-			g.warn("member ignored: its metadata is missing or from a newer version", "member", n.Name+" at "+n.Address())
+			g.warnRateLimited("member ignored: its metadata is missing or from a newer version", "member", n.Name+" at "+n.Address())
 		}
 	}
-	delete(members, gossipName(g.config.Name, g.config.Incarnation))
+	delete(members, formatNodeName(g.config.Name, g.config.Incarnation))
 	return members
 }
 
-// pushPull exchanges member lists with the member at the given address.
-func (g *Gossip) pushPull(a netip.AddrPort) error {
-	if _, err := g.list.Join([]string{a.String()}); err != nil {
+// exchangeMemberLists exchanges member lists with the member at the given address.
+func (g *Gossip) exchangeMemberLists(a netip.AddrPort) error {
+	if _, err := g.memberlist.Join([]string{a.String()}); err != nil {
 		if one := errors.Unwrap(err); one != nil {
 			return one // strip memberlist's multi-error heading
 		}
 		return err
 	}
-	g.refresh() // refresh now, because the joiner reads the table right after this call
+	g.refreshMembers() // refresh now, because the joiner reads the table right after this call
 	return nil
 }
 
 // Members returns all other known members, sorted by name and incarnation. Members that died
 // or left stay in the list for some time.
-func (g *Gossip) Members() []Member { return g.table.list() }
+func (g *Gossip) Members() []Member { return g.members.sortedMembers() }
 
 // Watch calls f once for every known member, and later for every change, one call at a time. When gossip forgets a
 // member that died or left, f is called with that member's State set to Unknown. A worker may miss that a member
 // is Suspect. f must not block or call methods of g other than Seeds.
-func (g *Gossip) Watch(f func(Member)) { g.table.watch(f) }
+func (g *Gossip) Watch(f func(Member)) { g.members.addWatcher(f) }
 
-// Seeds returns the addresses to which Config.Join last resolved. The caller must not modify them.
+// Seeds returns the addresses to which Config.SeedAddresses last resolved. The caller must not modify them.
 func (g *Gossip) Seeds() []netip.AddrPort {
-	seeds, _ := g.seeds.Load().([]netip.AddrPort)
+	seeds, _ := g.resolvedSeeds.Load().([]netip.AddrPort)
 	return seeds
 }
 
-// Joined reports whether this member has ever reached a seed, or has none to reach. Until then, the known members
+// HasJoined reports whether this member has ever reached a seed, or has none to reach. Until then, the known members
 // may all belong to another cluster, which has contacted this address because one of its members used to have it.
-func (g *Gossip) Joined() bool { return g.joined.Load() }
+func (g *Gossip) HasJoined() bool { return g.hasJoined.Load() }
 
-// Addr returns this member's advertised gossip address as "host:port".
-func (g *Gossip) Addr() string { return g.own[0].String() }
+// AdvertisedAddress returns this member's advertised gossip address as "host:port".
+func (g *Gossip) AdvertisedAddress() string { return g.ownAddresses[0].String() }
 
-// Lead announces that this coordinator is the leader of the given log in the given term. Term 0 announces that it
+// AnnounceLeadership announces that this coordinator is the leader of the given log in the given term. Term 0 announces that it
 // is not the leader. Lead doesn't wait for other members to learn this.
-func (g *Gossip) Lead(term uint64, log LogName) {
-	meta, err := encodeMeta(g.config.member(term, log))
+func (g *Gossip) AnnounceLeadership(term uint64, log LogName) {
+	meta, err := encodeMetadata(g.config.toMember(term, log))
 	if err != nil {
 		// This can't happen: the term and the log name have fixed sizes, and Start has checked that the metadata
 		// fits.
 		panic("gossip: " + err.Error())
 	}
-	g.meta.Store(&meta)
+	g.encodedMetadata.Store(&meta)
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if !g.closed {
-		g.list.UpdateNode(time.Nanosecond) //nolint:errcheck // it always times out: we don't wait for the broadcast
+		g.memberlist.UpdateNode(time.Nanosecond) //nolint:errcheck // it always times out: we don't wait for the broadcast
 	}
 }
 
 // Leave announces a graceful exit and ends Run. It waits at most the given time for the
 // announcement to be sent.
-func (g *Gossip) Leave(within time.Duration) error {
+func (g *Gossip) Leave(timeout time.Duration) error {
 	g.mu.Lock()
 	if g.closed {
 		g.mu.Unlock()
 		return nil
 	}
-	err := g.list.Leave(within)
+	err := g.memberlist.Leave(timeout)
 	g.mu.Unlock()
 	if err != nil {
-		err = fmt.Errorf("leave the cluster: no member was notified within %v", within)
+		err = fmt.Errorf("leave the cluster: no member was notified within %v", timeout)
 	}
 	return errors.Join(err, g.close())
 }
@@ -281,34 +281,34 @@ func (g *Gossip) close() error {
 		return nil
 	}
 	g.closed = true
-	g.end()
-	g.listReader.close()
-	return g.list.Shutdown()
+	g.stop()
+	g.stateReader.close()
+	return g.memberlist.Shutdown()
 }
 
-// delegate supplies this member's metadata to memberlist, and receives memberlist's events. Memberlist holds its
-// lock during an event, so the handlers do nothing but wake watchList.
-type delegate struct{ g *Gossip }
+// memberlistDelegate supplies this member's metadata to memberlist, and receives memberlist's events. Memberlist holds its
+// lock during an event, so the handlers do nothing but wake refreshMembersLoop.
+type memberlistDelegate struct{ gossip *Gossip }
 
 // NodeMeta returns this member's encoded metadata.
-func (d delegate) NodeMeta(int) []byte { return *d.g.meta.Load() }
+func (d memberlistDelegate) NodeMeta(int) []byte { return *d.gossip.encodedMetadata.Load() }
 
-func (d delegate) NotifyJoin(*memberlist.Node) { wake(d.g.changed) }
+func (d memberlistDelegate) NotifyJoin(*memberlist.Node) { trySignal(d.gossip.memberChanged) }
 
-func (d delegate) NotifyLeave(*memberlist.Node) { wake(d.g.changed) }
+func (d memberlistDelegate) NotifyLeave(*memberlist.Node) { trySignal(d.gossip.memberChanged) }
 
-func (d delegate) NotifyUpdate(*memberlist.Node) { wake(d.g.changed) }
+func (d memberlistDelegate) NotifyUpdate(*memberlist.Node) { trySignal(d.gossip.memberChanged) }
 
-func (d delegate) NotifyMsg([]byte) {}
+func (d memberlistDelegate) NotifyMsg([]byte) {}
 
-func (d delegate) GetBroadcasts(int, int) [][]byte { return nil }
+func (d memberlistDelegate) GetBroadcasts(int, int) [][]byte { return nil }
 
-func (d delegate) LocalState(bool) []byte { return nil }
+func (d memberlistDelegate) LocalState(bool) []byte { return nil }
 
-func (d delegate) MergeRemoteState([]byte, bool) {}
+func (d memberlistDelegate) MergeRemoteState([]byte, bool) {}
 
-// wake signals a channel without blocking.
-func wake(c chan struct{}) {
+// trySignal signals a channel without blocking.
+func trySignal(c chan struct{}) {
 	select {
 	case c <- struct{}{}:
 	default:

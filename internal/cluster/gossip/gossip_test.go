@@ -21,27 +21,27 @@ import (
 // eventTimeout limits the wait for an event that must happen eventually.
 const eventTimeout = 30 * time.Second
 
-// node is a member in a test.
-type node struct {
+// testMember is a member in a test.
+type testMember struct {
 	*Gossip
 	t       *testing.T
 	changes chan Member
 	stop    func()
 }
 
-// start starts a member on a free loopback port, and stops it when the test ends. The callback `change` may edit
+// startMember starts a member on a free loopback port, and stops it when the test ends. The callback `change` may edit
 // the member's configuration.
-func start(t *testing.T, name string, change func(*Config)) *node {
+func startMember(t *testing.T, name string, configure func(*Config)) *testMember {
 	t.Helper()
-	c := Config{Name: name, Incarnation: 1, Role: Worker, Bind: "127.0.0.1:0", Version: "test", Logger: testLog(t, nil).With("at", name)}
-	if change != nil {
-		change(&c)
+	c := Config{Name: name, Incarnation: 1, Role: Worker, BindAddress: "127.0.0.1:0", Version: "test", Logger: newTestLogger(t, nil).With("at", name)}
+	if configure != nil {
+		configure(&c)
 	}
 	g, err := Start(t.Context(), c)
 	if err != nil {
 		t.Fatal(err)
 	}
-	n := &node{Gossip: g, t: t, changes: make(chan Member, 10000)}
+	n := &testMember{Gossip: g, t: t, changes: make(chan Member, 10000)}
 	n.Watch(func(m Member) { n.changes <- m })
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
@@ -56,30 +56,30 @@ func start(t *testing.T, name string, change func(*Config)) *node {
 	return n
 }
 
-func join(addresses ...string) func(*Config) {
-	return func(c *Config) { c.Join = addresses }
+func withSeeds(addresses ...string) func(*Config) {
+	return func(c *Config) { c.SeedAddresses = addresses }
 }
 
-// await waits for a matching change and returns it.
-func (n *node) await(what string, want func(Member) bool) Member {
-	n.t.Helper()
+// awaitChange waits for a matching change and returns it.
+func (tm *testMember) awaitChange(what string, want func(Member) bool) Member {
+	tm.t.Helper()
 	deadline := time.NewTimer(eventTimeout)
 	defer deadline.Stop()
 	for {
 		select {
-		case m := <-n.changes:
+		case m := <-tm.changes:
 			if want(m) {
 				return m
 			}
 		case <-deadline.C:
-			n.t.Fatalf("%s timed out waiting until %s; its members are %v", n.config.Name, what, n.Members())
+			tm.t.Fatalf("%s timed out waiting until %s; its members are %v", tm.config.Name, what, tm.Members())
 		}
 	}
 }
 
-func (n *node) awaitState(name string, o State) Member {
-	n.t.Helper()
-	return n.await(fmt.Sprintf("%s is %v", name, o), func(m Member) bool { return m.Name == name && m.State == o })
+func (tm *testMember) awaitState(name string, o State) Member {
+	tm.t.Helper()
+	return tm.awaitChange(fmt.Sprintf("%s is %v", name, o), func(m Member) bool { return m.Name == name && m.State == o })
 }
 
 // logBuffer collects log lines.
@@ -96,11 +96,11 @@ func (l *logBuffer) Write(b []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lines = append(l.lines, string(b))
-	wake(l.changed)
+	trySignal(l.changed)
 	return len(b), nil
 }
 
-func (l *logBuffer) await(t *testing.T, text string) {
+func (l *logBuffer) awaitText(t *testing.T, text string) {
 	t.Helper()
 	deadline := time.After(eventTimeout)
 	for {
@@ -118,7 +118,7 @@ func (l *logBuffer) await(t *testing.T, text string) {
 	}
 }
 
-func testLog(t *testing.T, buffer *logBuffer) *slog.Logger {
+func newTestLogger(t *testing.T, buffer *logBuffer) *slog.Logger {
 	if buffer != nil {
 		return slog.New(slog.NewTextHandler(buffer, nil))
 	}
@@ -128,23 +128,25 @@ func testLog(t *testing.T, buffer *logBuffer) *slog.Logger {
 	return slog.New(slog.DiscardHandler)
 }
 
-func TestMembersFindEachOther(t *testing.T) {
+func TestMembership_MembersDiscoverEachOtherThroughSeed(t *testing.T) {
 	t.Parallel()
-	c := start(t, "c", func(c *Config) {
-		c.Role, c.Addresses, c.Zone, c.Version = Coordinator, []string{"127.0.0.1:7070", "[::1]:7070"}, "rack 1", "v9"
+	c := startMember(t, "c", func(c *Config) {
+		c.Role, c.GRPCAddresses, c.Zone, c.Version = Coordinator, []string{"127.0.0.1:7070", "[::1]:7070"}, "rack 1", "v9"
 	})
-	a := start(t, "a", func(cfg *Config) { cfg.Join, cfg.Slots, cfg.Incarnation = []string{c.Addr()}, 7, 42 })
-	b := start(t, "b", join(c.Addr()))
+	a := startMember(t, "a", func(cfg *Config) {
+		cfg.SeedAddresses, cfg.Slots, cfg.Incarnation = []string{c.AdvertisedAddress()}, 7, 42
+	})
+	b := startMember(t, "b", withSeeds(c.AdvertisedAddress()))
 
 	got := a.awaitState("c", Alive)
 	want := Member{
-		Name: "c", Incarnation: 1, Role: Coordinator, Addresses: []string{"127.0.0.1:7070", "[::1]:7070"},
-		Gossip: c.Addr(), Zone: "rack 1", Version: "v9", State: Alive,
+		Name: "c", Incarnation: 1, Role: Coordinator, GRPCAddresses: []string{"127.0.0.1:7070", "[::1]:7070"},
+		GossipAddress: c.AdvertisedAddress(), Zone: "rack 1", Version: "v9", State: Alive,
 	}
 	if fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Errorf("a knows c as %+v, want %+v", got, want)
 	}
-	b.await("a and c are known", func(Member) bool { return len(b.Members()) == 2 })
+	b.awaitChange("a and c are known", func(Member) bool { return len(b.Members()) == 2 })
 	members := b.Members()
 	if m := members[0]; m.Name != "a" || m.Slots != 7 || m.Incarnation != 42 {
 		t.Errorf("b learned of a through c as %+v, want 7 slots and incarnation 42", m)
@@ -155,21 +157,21 @@ func TestMembersFindEachOther(t *testing.T) {
 	c.awaitState("b", Alive)
 }
 
-func TestLeaderIsAnnounced(t *testing.T) {
-	a := start(t, "a", func(c *Config) { c.Role = Coordinator })
-	b := start(t, "b", join(a.Addr()))
+func TestMembership_PropagatesLeaderTerm(t *testing.T) {
+	a := startMember(t, "a", func(c *Config) { c.Role = Coordinator })
+	b := startMember(t, "b", withSeeds(a.AdvertisedAddress()))
 	b.awaitState("a", Alive)
 	for _, term := range []uint64{7, 0} {
 		log := LogName{byte(term)}
-		a.Lead(term, log)
-		b.await(fmt.Sprintf("a leads in term %d", term), func(m Member) bool { return m.Name == "a" && m.State == Alive && m.Term == term && m.Log == log })
+		a.AnnounceLeadership(term, log)
+		b.awaitChange(fmt.Sprintf("a leads in term %d", term), func(m Member) bool { return m.Name == "a" && m.State == Alive && m.Term == term && m.LogName == log })
 	}
 }
 
-func TestLateWatcherGetsKnownMembers(t *testing.T) {
+func TestMembership_NewWatcherReceivesKnownMembers(t *testing.T) {
 	t.Parallel()
-	c := start(t, "c", nil)
-	a := start(t, "a", join(c.Addr()))
+	c := startMember(t, "c", nil)
+	a := startMember(t, "a", withSeeds(c.AdvertisedAddress()))
 	a.awaitState("c", Alive)
 	reported := make(chan Member, 1000) // changes may follow at any time
 	a.Watch(func(m Member) { reported <- m })
@@ -180,11 +182,11 @@ func TestLateWatcherGetsKnownMembers(t *testing.T) {
 
 // A crashed member becomes Dead, and one that leaves becomes Left. A restart on another port
 // is not a name conflict.
-func TestCrashAndLeave(t *testing.T) {
+func TestMembership_DistinguishesCrashFromLeave(t *testing.T) {
 	t.Parallel()
-	c := start(t, "c", nil)
-	a := start(t, "a", join(c.Addr()))
-	b := start(t, "b", join(c.Addr()))
+	c := startMember(t, "c", nil)
+	a := startMember(t, "a", withSeeds(c.AdvertisedAddress()))
+	b := startMember(t, "b", withSeeds(c.AdvertisedAddress()))
 	c.awaitState("a", Alive)
 	b.awaitState("a", Alive)
 
@@ -192,27 +194,27 @@ func TestCrashAndLeave(t *testing.T) {
 	c.awaitState("a", Dead)
 	b.awaitState("a", Dead)
 
-	again := start(t, "a", func(cfg *Config) { cfg.Join, cfg.Incarnation = []string{c.Addr()}, 2 })
-	if m := c.await("a is back", func(m Member) bool { return m.Incarnation == 2 }); m.Gossip != again.Addr() {
+	again := startMember(t, "a", func(cfg *Config) { cfg.SeedAddresses, cfg.Incarnation = []string{c.AdvertisedAddress()}, 2 })
+	if m := c.awaitChange("a is back", func(m Member) bool { return m.Incarnation == 2 }); m.GossipAddress != again.AdvertisedAddress() {
 		t.Errorf("the restarted member is %+v", m)
 	}
 	again.awaitState("b", Alive)
-	b.await("a is back", func(m Member) bool { return m.Name == "a" && m.Incarnation == 2 })
+	b.awaitChange("a is back", func(m Member) bool { return m.Name == "a" && m.Incarnation == 2 })
 	if err := again.Leave(eventTimeout); err != nil {
 		t.Error(err)
 	}
-	m := c.await("a ends", func(m Member) bool { return m.Name == "a" && m.Incarnation == 2 && m.State > Suspect })
+	m := c.awaitChange("a ends", func(m Member) bool { return m.Name == "a" && m.Incarnation == 2 && m.State > Suspect })
 	if m.State != Left {
 		t.Errorf("after Leave the member is %v, want left", m.State)
 	}
-	b.await("a left", func(m Member) bool { return m.Name == "a" && m.Incarnation == 2 && m.State == Left })
+	b.awaitChange("a left", func(m Member) bool { return m.Name == "a" && m.Incarnation == 2 && m.State == Left })
 	if err := again.Leave(0); err != nil {
 		t.Errorf("leaving twice: %v", err)
 	}
 }
 
 // A member finds its coordinator by host name, even if the coordinator starts later, moves or restarts.
-func TestSeedsAreResolvedAgain(t *testing.T) {
+func TestJoin_ResolvesSeedNamesRepeatedly(t *testing.T) {
 	t.Parallel()
 	var mu sync.Mutex
 	var resolved []netip.Addr
@@ -220,7 +222,7 @@ func TestSeedsAreResolvedAgain(t *testing.T) {
 	resolve := func(_ context.Context, host string) ([]netip.Addr, error) {
 		mu.Lock()
 		defer mu.Unlock()
-		wake(asked)
+		trySignal(asked)
 		if host != "fleet.example" || len(resolved) == 0 {
 			return nil, errors.New("no such host")
 		}
@@ -234,47 +236,49 @@ func TestSeedsAreResolvedAgain(t *testing.T) {
 			resolved = append(resolved, netip.MustParseAddr(a))
 		}
 	}
-	first := start(t, "c1", func(c *Config) { c.Bind = "127.0.0.1:0" })
-	_, port, _ := net.SplitHostPort(first.Addr())
-	second := start(t, "c2", func(c *Config) { c.Bind = "127.0.0.2:" + port })
+	first := startMember(t, "c1", func(c *Config) { c.BindAddress = "127.0.0.1:0" })
+	_, port, _ := net.SplitHostPort(first.AdvertisedAddress())
+	second := startMember(t, "c2", func(c *Config) { c.BindAddress = "127.0.0.2:" + port })
 
-	a := start(t, "a", func(c *Config) { c.Join, c.Resolve = []string{"fleet.example:" + port}, resolve })
+	a := startMember(t, "a", func(c *Config) { c.SeedAddresses, c.Resolver = []string{"fleet.example:" + port}, resolve })
 	for range 3 { // wait for three lookups that fail
 		<-asked
 	}
 	resolveTo("127.0.0.1", "127.0.0.2")
-	a.await("both seeds are known", func(Member) bool { return len(a.Members()) == 2 })
+	a.awaitChange("both seeds are known", func(Member) bool { return len(a.Members()) == 2 })
 	first.stop()
 	second.stop()
 	a.awaitState("c2", Dead)
 
-	third := start(t, "c3", func(c *Config) { c.Bind = "127.0.0.3:" + port })
+	third := startMember(t, "c3", func(c *Config) { c.BindAddress = "127.0.0.3:" + port })
 	resolveTo("127.0.0.3")
 	a.awaitState("c3", Alive)
 	third.awaitState("a", Alive)
 }
 
 // A seed is declared dead and then restarts. The other member joins it again.
-func TestRestartedSeedIsRejoined(t *testing.T) {
+func TestJoin_RejoinsRestartedSeed(t *testing.T) {
 	t.Parallel()
-	c := start(t, "c", nil)
-	a := start(t, "a", join(c.Addr()))
+	c := startMember(t, "c", nil)
+	a := startMember(t, "a", withSeeds(c.AdvertisedAddress()))
 	c.awaitState("a", Alive)
-	addr := c.Addr()
+	addr := c.AdvertisedAddress()
 	c.stop()
 	a.awaitState("c", Dead)
-	again := start(t, "c", func(cfg *Config) { cfg.Bind, cfg.Incarnation = addr, 2 })
-	a.await("c is back", func(m Member) bool { return m.Incarnation == 2 && m.State == Alive })
+	again := startMember(t, "c", func(cfg *Config) { cfg.BindAddress, cfg.Incarnation = addr, 2 })
+	a.awaitChange("c is back", func(m Member) bool { return m.Incarnation == 2 && m.State == Alive })
 	again.awaitState("a", Alive)
 }
 
 // Each unreachable seed is logged once.
-func TestUnreachableSeedIsLogged(t *testing.T) {
+func TestJoin_LogsEachUnreachableSeedOnce(t *testing.T) {
 	t.Parallel()
 	log := newLogBuffer()
-	a := start(t, "a", func(c *Config) { c.Join, c.Logger = []string{"127.0.0.1:2", "127.0.0.1:1"}, testLog(t, log) })
-	log.await(t, "cannot join")
-	log.await(t, "127.0.0.1:1: dial tcp 127.0.0.1:1: connect: connection refused")
+	a := startMember(t, "a", func(c *Config) {
+		c.SeedAddresses, c.Logger = []string{"127.0.0.1:2", "127.0.0.1:1"}, newTestLogger(t, log)
+	})
+	log.awaitText(t, "cannot join")
+	log.awaitText(t, "127.0.0.1:1: dial tcp 127.0.0.1:1: connect: connection refused")
 	a.stop()
 	log.mu.Lock()
 	defer log.mu.Unlock()
@@ -284,14 +288,14 @@ func TestUnreachableSeedIsLogged(t *testing.T) {
 }
 
 // A member that changes all the time gets one log line for each state. Watchers get every change.
-func TestRepeatedChangesAreLoggedOnce(t *testing.T) {
+func TestMembership_LogsRepeatedStateChangesOnce(t *testing.T) {
 	log := newLogBuffer()
-	var members table
+	var members memberTable
 	changes := 0
-	members.watch(func(Member) { changes++ })
+	members.addWatcher(func(Member) { changes++ })
 	for range 100 {
 		for _, state := range []State{Alive, Suspect, Dead} {
-			members.update(map[string]Member{"a/1": {Name: "a", Incarnation: 1, State: state}}, testLog(t, log))
+			members.update(map[string]Member{"a/1": {Name: "a", Incarnation: 1, State: state}}, newTestLogger(t, log))
 		}
 	}
 	if len(log.lines) != 3 || changes != 300 {
@@ -300,7 +304,7 @@ func TestRepeatedChangesAreLoggedOnce(t *testing.T) {
 }
 
 // Joining a gRPC port logs advice about the right port.
-func TestWrongPortIsLogged(t *testing.T) {
+func TestJoin_LogsAdviceWhenSeedIsGRPCPort(t *testing.T) {
 	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -310,8 +314,8 @@ func TestWrongPortIsLogged(t *testing.T) {
 	t.Cleanup(server.Stop)
 	go server.Serve(l) //nolint:errcheck // it ends with the test
 	log := newLogBuffer()
-	start(t, "a", func(c *Config) { c.Join, c.Logger = []string{l.Addr().String()}, testLog(t, log) })
-	log.await(t, "use the coordinator's --gossip address")
+	startMember(t, "a", func(c *Config) { c.SeedAddresses, c.Logger = []string{l.Addr().String()}, newTestLogger(t, log) })
+	log.awaitText(t, "use the coordinator's --gossip address")
 }
 
 func writeKeys(t *testing.T, file string, keys ...string) {
@@ -327,7 +331,7 @@ func writeKeys(t *testing.T, file string, keys ...string) {
 
 // Two members rotate their keys, one after the other, and neither is declared dead. Afterwards
 // the new key admits a member, and the old key doesn't.
-func TestKeysRotate(t *testing.T) {
+func TestKeys_RotateWithoutLosingMembers(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	files := []string{filepath.Join(dir, "a"), filepath.Join(dir, "b")}
@@ -337,9 +341,9 @@ func TestKeysRotate(t *testing.T) {
 		writeKeys(t, f, old)
 	}
 	// Use the "lan" profile, because "local" would declare a slow member dead.
-	a := start(t, "a", func(c *Config) { c.Profile, c.KeyFile, c.Logger = "lan", files[0], testLog(t, logs[0]) })
-	b := start(t, "b", func(c *Config) {
-		c.Profile, c.KeyFile, c.Logger, c.Join = "lan", files[1], testLog(t, logs[1]), []string{a.Addr()}
+	a := startMember(t, "a", func(c *Config) { c.TimingProfile, c.KeyFile, c.Logger = "lan", files[0], newTestLogger(t, logs[0]) })
+	b := startMember(t, "b", func(c *Config) {
+		c.TimingProfile, c.KeyFile, c.Logger, c.SeedAddresses = "lan", files[1], newTestLogger(t, logs[1]), []string{a.AdvertisedAddress()}
 	})
 	b.awaitState("a", Alive)
 	a.awaitState("b", Alive)
@@ -348,7 +352,7 @@ func TestKeysRotate(t *testing.T) {
 		for i, f := range files {
 			logs[i].clear()
 			writeKeys(t, f, keys...)
-			logs[i].await(t, "gossip keys changed")
+			logs[i].awaitText(t, "gossip keys changed")
 		}
 	}
 	rotate("both", old, next)
@@ -357,8 +361,10 @@ func TestKeysRotate(t *testing.T) {
 
 	fresh := filepath.Join(dir, "fresh")
 	writeKeys(t, fresh, next)
-	start(t, "fresh", func(c *Config) { c.Profile, c.KeyFile, c.Join = "lan", fresh, []string{a.Addr()} })
-	a.await("fresh is alive", func(m Member) bool {
+	startMember(t, "fresh", func(c *Config) {
+		c.TimingProfile, c.KeyFile, c.SeedAddresses = "lan", fresh, []string{a.AdvertisedAddress()}
+	})
+	a.awaitChange("fresh is alive", func(m Member) bool {
 		if m.State > Suspect { // a slow member may be Suspect, but must not be declared dead
 			t.Errorf("%s is %v", m.Name, m.State)
 		}
@@ -367,8 +373,10 @@ func TestKeysRotate(t *testing.T) {
 	stale := filepath.Join(dir, "stale")
 	writeKeys(t, stale, old)
 	log := newLogBuffer()
-	start(t, "stale", func(c *Config) { c.KeyFile, c.Join, c.Logger = stale, []string{b.Addr()}, testLog(t, log) })
-	log.await(t, "give both the same file")
+	startMember(t, "stale", func(c *Config) {
+		c.KeyFile, c.SeedAddresses, c.Logger = stale, []string{b.AdvertisedAddress()}, newTestLogger(t, log)
+	})
+	log.awaitText(t, "give both the same file")
 	if len(a.Members()) != 2 {
 		t.Errorf("a knows %v, want b and fresh", a.Members())
 	}
@@ -381,7 +389,7 @@ func (l *logBuffer) clear() {
 }
 
 // Both sides log a key mismatch, even if only one side has a key.
-func TestWrongKeysAreLogged(t *testing.T) {
+func TestKeys_MismatchIsLoggedOnBothSides(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	right, wrong := filepath.Join(dir, "right"), filepath.Join(dir, "wrong")
@@ -395,12 +403,12 @@ func TestWrongKeysAreLogged(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			seedLog, joinerLog := newLogBuffer(), newLogBuffer()
-			c := start(t, "c", func(c *Config) { c.KeyFile, c.Logger = files[0], testLog(t, seedLog) })
-			start(t, "a", func(cfg *Config) {
-				cfg.KeyFile, cfg.Logger, cfg.Join = files[1], testLog(t, joinerLog), []string{c.Addr()}
+			c := startMember(t, "c", func(c *Config) { c.KeyFile, c.Logger = files[0], newTestLogger(t, seedLog) })
+			startMember(t, "a", func(cfg *Config) {
+				cfg.KeyFile, cfg.Logger, cfg.SeedAddresses = files[1], newTestLogger(t, joinerLog), []string{c.AdvertisedAddress()}
 			})
-			seedLog.await(t, "gossip refused")
-			joinerLog.await(t, "gossip refused")
+			seedLog.awaitText(t, "gossip refused")
+			joinerLog.awaitText(t, "gossip refused")
 			if m := c.Members(); len(m) != 0 {
 				t.Errorf("a member joined despite the key mismatch: %v", m)
 			}
@@ -408,49 +416,49 @@ func TestWrongKeysAreLogged(t *testing.T) {
 	}
 }
 
-func TestInvalidKeyFileKeepsTheOldKeys(t *testing.T) {
+func TestKeys_InvalidFileKeepsOldKeys(t *testing.T) {
 	t.Parallel()
 	file := filepath.Join(t.TempDir(), "keys")
 	writeKeys(t, file, NewKey())
 	log := newLogBuffer()
-	a := start(t, "a", func(c *Config) { c.KeyFile, c.Logger = file, testLog(t, log) })
+	a := startMember(t, "a", func(c *Config) { c.KeyFile, c.Logger = file, newTestLogger(t, log) })
 	writeKeys(t, file, "not a key!")
-	log.await(t, "gossip keys not changed")
-	start(t, "b", func(c *Config) { c.Join = []string{a.Addr()} })
-	log.await(t, "gossip refused") // member a still uses its old key, so it refuses b
+	log.awaitText(t, "gossip keys not changed")
+	startMember(t, "b", func(c *Config) { c.SeedAddresses = []string{a.AdvertisedAddress()} })
+	log.awaitText(t, "gossip refused") // member a still uses its old key, so it refuses b
 }
 
-func TestIPv6(t *testing.T) {
+func TestMembership_WorksOverIPv6(t *testing.T) {
 	t.Parallel()
 	if l, err := net.Listen("tcp", "[::1]:0"); err != nil {
 		t.Skipf("no IPv6 on loopback: %v", err)
 	} else {
 		l.Close()
 	}
-	c := start(t, "c", func(c *Config) { c.Bind = "[::1]:0" })
-	a := start(t, "a", func(cfg *Config) { cfg.Bind, cfg.Join = "[::]:0", []string{c.Addr()} })
+	c := startMember(t, "c", func(c *Config) { c.BindAddress = "[::1]:0" })
+	a := startMember(t, "a", func(cfg *Config) { cfg.BindAddress, cfg.SeedAddresses = "[::]:0", []string{c.AdvertisedAddress()} })
 	m := c.awaitState("a", Alive)
-	if host, _, _ := net.SplitHostPort(m.Gossip); host != "::1" {
-		t.Errorf("a advertises %s, want the host ::1", m.Gossip)
+	if host, _, _ := net.SplitHostPort(m.GossipAddress); host != "::1" {
+		t.Errorf("a advertises %s, want the host ::1", m.GossipAddress)
 	}
 	a.awaitState("c", Alive)
 }
 
 // Other members learn the advertised address, not the bound one.
-func TestAdvertisedAddressIsGossiped(t *testing.T) {
+func TestMembership_PropagatesAdvertisedAddress(t *testing.T) {
 	t.Parallel()
-	c := start(t, "c", nil)
-	a := start(t, "a", func(cfg *Config) {
-		cfg.Bind, cfg.Advertise, cfg.Join = "0.0.0.0:0", "127.0.0.7", []string{c.Addr()}
+	c := startMember(t, "c", nil)
+	a := startMember(t, "a", func(cfg *Config) {
+		cfg.BindAddress, cfg.AdvertiseAddress, cfg.SeedAddresses = "0.0.0.0:0", "127.0.0.7", []string{c.AdvertisedAddress()}
 	})
-	_, port, _ := net.SplitHostPort(a.Addr())
-	if m := c.awaitState("a", Alive); m.Gossip != "127.0.0.7:"+port || a.Addr() != m.Gossip {
-		t.Errorf("c sees a at %s and a reports %s, want the host 127.0.0.7", m.Gossip, a.Addr())
+	_, port, _ := net.SplitHostPort(a.AdvertisedAddress())
+	if m := c.awaitState("a", Alive); m.GossipAddress != "127.0.0.7:"+port || a.AdvertisedAddress() != m.GossipAddress {
+		t.Errorf("c sees a at %s and a reports %s, want the host 127.0.0.7", m.GossipAddress, a.AdvertisedAddress())
 	}
 }
 
-func TestStartReportsAllErrors(t *testing.T) {
-	_, err := Start(t.Context(), Config{Role: "cook", Bind: "127.0.0.1:0", Slots: -1, Join: []string{"here", ":7", "a:0"}})
+func TestStart_ReportsAllConfigErrors(t *testing.T) {
+	_, err := Start(t.Context(), Config{Role: "cook", BindAddress: "127.0.0.1:0", Slots: -1, SeedAddresses: []string{"here", ":7", "a:0"}})
 	if err == nil {
 		t.Fatal("Start accepted an invalid configuration")
 	}
@@ -460,22 +468,22 @@ func TestStartReportsAllErrors(t *testing.T) {
 		}
 	}
 	for want, c := range map[string]Config{
-		"not HOST:PORT":      {Bind: "nowhere"},
-		"profile":            {Bind: "127.0.0.1:0", Profile: "moon"},
-		"line 2: a key of 3": {Bind: "127.0.0.1:0", KeyFile: badKeys(t)},
-		"no such file":       {Bind: "127.0.0.1:0", KeyFile: "/nowhere"},
-		"512 bytes":          {Bind: "127.0.0.1:0", Zone: strings.Repeat("z", 600)},
-		"no host":            {Bind: "127.0.0.1:0", Advertise: ":7"},
-		"gossip on":          {Bind: "192.0.2.1:7"},
+		"not HOST:PORT":      {BindAddress: "nowhere"},
+		"profile":            {BindAddress: "127.0.0.1:0", TimingProfile: "moon"},
+		"line 2: a key of 3": {BindAddress: "127.0.0.1:0", KeyFile: writeInvalidKeyFile(t)},
+		"no such file":       {BindAddress: "127.0.0.1:0", KeyFile: "/nowhere"},
+		"512 bytes":          {BindAddress: "127.0.0.1:0", Zone: strings.Repeat("z", 600)},
+		"no host":            {BindAddress: "127.0.0.1:0", AdvertiseAddress: ":7"},
+		"gossip on":          {BindAddress: "192.0.2.1:7"},
 	} {
-		c.Name, c.Role, c.Logger = "a", Worker, testLog(t, nil)
+		c.Name, c.Role, c.Logger = "a", Worker, newTestLogger(t, nil)
 		if _, err := Start(t.Context(), c); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v, want an error with %q", err, want)
 		}
 	}
 }
 
-func badKeys(t *testing.T) string {
+func writeInvalidKeyFile(t *testing.T) string {
 	file := filepath.Join(t.TempDir(), "keys")
 	writeKeys(t, file, "YWJj")
 	return file

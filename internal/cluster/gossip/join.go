@@ -14,33 +14,33 @@ import (
 )
 
 const (
-	firstRetry         = 50 * time.Millisecond // doubles up to profile.maxRetry
+	minJoinBackoff     = 50 * time.Millisecond // doubles up to timingProfile.maxJoinBackoff
 	maxConcurrentJoins = 16                    // addresses that are contacted at a time
 )
 
-// joiner contacts each seed address (Config.Join) at which no live member is known. An isolated member retries
+// seedJoiner contacts each seed address (Config.SeedAddresses) at which no live member is known. An isolated member retries
 // quickly. A connected member resolves the seeds again periodically, which heals network partitions and finds
 // seeds that have moved.
 //
 // The joiner also contacts dead members until gossip forgets them. After a short network partition, a member may
 // not know that it was declared dead. Being contacted gives it the chance to refute that.
-type joiner struct {
+type seedJoiner struct {
 	*Gossip
-	targets  []target
-	answered map[netip.AddrPort]time.Time
-	pause    time.Duration // the previous backoff
-	noted    bool          // a failed join has been logged; used only with Config.Optional
+	seedTargets      []seedTarget
+	lastContactAt    map[netip.AddrPort]time.Time
+	backoff          time.Duration // the previous backoff
+	hasLoggedFailure bool          // a failed join has been logged; used only with Config.WorksWithoutGossip
 }
 
-// target is a parsed entry of Config.Join.
-type target struct {
+// seedTarget is a parsed entry of Config.SeedAddresses.
+type seedTarget struct {
 	host string
 	port uint16
 }
 
-// parseTargets parses Config.Join and returns all errors in it.
-func parseTargets(join []string) ([]target, error) {
-	var targets []target
+// parseSeedTargets parses Config.SeedAddresses and returns all errors in it.
+func parseSeedTargets(join []string) ([]seedTarget, error) {
+	var targets []seedTarget
 	var errs []error
 	for _, j := range join {
 		host, port, err := splitAddress(j)
@@ -50,50 +50,50 @@ func parseTargets(join []string) ([]target, error) {
 		case host == "" || port == 0:
 			errs = append(errs, fmt.Errorf("join %q: it needs a host, and a port that is not 0", j))
 		}
-		targets = append(targets, target{host, port})
+		targets = append(targets, seedTarget{host, port})
 	}
 	return targets, errors.Join(errs...)
 }
 
 // run calls j.round repeatedly until ctx is done. The next round starts early if a member dies or leaves.
-func (j *joiner) run(ctx context.Context) {
+func (j *seedJoiner) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		select {
-		case <-time.After(j.round(ctx)):
-		case <-j.ended:
+		case <-time.After(j.runJoinRound(ctx)):
+		case <-j.memberDeparted:
 		case <-ctx.Done():
 		}
 	}
 }
 
-// round contacts the addresses that are due, and returns the delay until the next round.
-func (j *joiner) round(ctx context.Context) time.Duration {
+// runJoinRound contacts the addresses that are due, and returns the delay until the next round.
+func (j *seedJoiner) runJoinRound(ctx context.Context) time.Duration {
 	seeds, resolved := j.resolveSeeds(ctx)
-	j.seeds.Store(seeds)
-	j.contactAll(ctx, j.due(seeds), true)
-	j.contactAll(ctx, j.deadToContact(seeds), false)
-	alive := j.table.aliveByAddress()
+	j.resolvedSeeds.Store(seeds)
+	j.contactMembers(ctx, j.seedsToContact(seeds), true)
+	j.contactMembers(ctx, j.sampleDeadMembers(seeds), false)
+	alive := j.members.aliveByAddress()
 	// A seed that is known to be alive is never contacted.
 	if resolved && len(seeds) == 0 || slices.ContainsFunc(seeds, func(a netip.AddrPort) bool { return alive[a.String()] }) {
-		j.joined.Store(true)
+		j.hasJoined.Store(true)
 	}
-	connected := slices.Contains(slices.Collect(maps.Values(alive)), true) || len(j.targets) == 0
-	missing := slices.ContainsFunc(seeds, func(a netip.AddrPort) bool { return j.missing(a, alive) })
-	if connected && resolved && !missing && len(j.table.deadAddresses(j.config.Role)) == 0 {
-		j.pause = 0
-		return jitter(j.profile.rejoin)
+	connected := slices.Contains(slices.Collect(maps.Values(alive)), true) || len(j.seedTargets) == 0
+	missing := slices.ContainsFunc(seeds, func(a netip.AddrPort) bool { return j.needsQuickRetry(a, alive) })
+	if connected && resolved && !missing && len(j.members.deadAddressesToContact(j.config.Role)) == 0 {
+		j.backoff = 0
+		return jitter(j.timing.rejoinInterval)
 	}
-	j.pause = min(max(2*j.pause, firstRetry), j.profile.maxRetry)
+	j.backoff = min(max(2*j.backoff, minJoinBackoff), j.timing.maxJoinBackoff)
 	if connected {
-		j.pause = j.profile.maxRetry
+		j.backoff = j.timing.maxJoinBackoff
 	}
-	return jitter(j.pause)
+	return jitter(j.backoff)
 }
 
-// deadToContact returns a random sample of the dead members that this member should contact (see
-// table.deadAddresses). It omits the seeds, which are contacted anyway.
-func (j *joiner) deadToContact(seeds []netip.AddrPort) []netip.AddrPort {
-	dead := slices.DeleteFunc(j.table.deadAddresses(j.config.Role), func(a netip.AddrPort) bool { return slices.Contains(seeds, a) })
+// sampleDeadMembers returns a random sample of the dead members that this member should contact (see
+// memberTable.deadAddressesToContact). It omits the seeds, which are contacted anyway.
+func (j *seedJoiner) sampleDeadMembers(seeds []netip.AddrPort) []netip.AddrPort {
+	dead := slices.DeleteFunc(j.members.deadAddressesToContact(j.config.Role), func(a netip.AddrPort) bool { return slices.Contains(seeds, a) })
 	rand.Shuffle(len(dead), func(i, k int) { dead[i], dead[k] = dead[k], dead[i] })
 	return dead[:min(len(dead), maxConcurrentJoins)]
 }
@@ -103,55 +103,55 @@ func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d/2+1) }
 
 // resolveSeeds returns the current addresses of the seeds, except this member's own. It also
 // reports whether all names resolved.
-func (j *joiner) resolveSeeds(ctx context.Context) (seeds []netip.AddrPort, resolved bool) {
+func (j *seedJoiner) resolveSeeds(ctx context.Context) (seeds []netip.AddrPort, resolved bool) {
 	resolved = true
-	for _, t := range j.targets {
-		addrs, err := j.config.Resolve.Resolve(ctx, t.host)
+	for _, t := range j.seedTargets {
+		addrs, err := j.config.Resolver.Resolve(ctx, t.host)
 		if err != nil || len(addrs) == 0 {
 			resolved = false
-			j.warn("cannot resolve a member to join", "host", fmt.Sprintf("%s: %v", t.host, err))
+			j.warnRateLimited("cannot resolve a member to join", "host", fmt.Sprintf("%s: %v", t.host, err))
 		}
 		for _, a := range addrs {
-			if to := netip.AddrPortFrom(a, t.port); !slices.Contains(j.own, to) && !slices.Contains(seeds, to) {
+			if to := netip.AddrPortFrom(a, t.port); !slices.Contains(j.ownAddresses, to) && !slices.Contains(seeds, to) {
 				seeds = append(seeds, to)
 			}
 		}
 	}
-	maps.DeleteFunc(j.answered, func(a netip.AddrPort, _ time.Time) bool { return !slices.Contains(seeds, a) })
+	maps.DeleteFunc(j.lastContactAt, func(a netip.AddrPort, _ time.Time) bool { return !slices.Contains(seeds, a) })
 	return seeds, resolved
 }
 
-// due returns the seeds to contact now, which are the seed addresses without a known live member. It skips a seed
+// seedsToContact returns the seeds to contact now, which are the seed addresses without a known live member. It skips a seed
 // that answered recently, because a seed behind NAT is alive although its seed address never appears in the member
 // list.
-func (j *joiner) due(seeds []netip.AddrPort) []netip.AddrPort {
-	alive := j.table.aliveByAddress()
+func (j *seedJoiner) seedsToContact(seeds []netip.AddrPort) []netip.AddrPort {
+	alive := j.members.aliveByAddress()
 	alone := !slices.Contains(slices.Collect(maps.Values(alive)), true)
 	return slices.DeleteFunc(slices.Clone(seeds), func(a netip.AddrPort) bool {
-		recent := time.Since(j.answered[a]) < j.profile.rejoin
-		return alive[a.String()] || recent && !alone && !j.missing(a, alive)
+		recent := time.Since(j.lastContactAt[a]) < j.timing.rejoinInterval
+		return alive[a.String()] || recent && !alone && !j.needsQuickRetry(a, alive)
 	})
 }
 
-// missing reports whether a seed needs a quick retry. That is the case if the seed didn't answer. It is also the
+// needsQuickRetry reports whether a seed needs a quick retry. That is the case if the seed didn't answer. It is also the
 // case if the member list still shows the seed as dead or left, because another exchange of lists corrects that.
-func (j *joiner) missing(a netip.AddrPort, alive map[string]bool) bool {
+func (j *seedJoiner) needsQuickRetry(a netip.AddrPort, alive map[string]bool) bool {
 	isAlive, known := alive[a.String()]
-	_, answered := j.answered[a]
+	_, answered := j.lastContactAt[a]
 	return !isAlive && (known || !answered)
 }
 
-// contactAll exchanges member lists with the given addresses, several at a time. If they are seeds, it logs the
+// contactMembers exchanges member lists with the given addresses, several at a time. If they are seeds, it logs the
 // failures.
-func (j *joiner) contactAll(ctx context.Context, due []netip.AddrPort, areSeeds bool) {
-	errs := make([]error, len(due))
+func (j *seedJoiner) contactMembers(ctx context.Context, addresses []netip.AddrPort, areSeeds bool) {
+	errs := make([]error, len(addresses))
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentJoins)
-	for i, a := range due {
+	for i, a := range addresses {
 		group.Go(func() error {
-			errs[i] = j.pushPull(a)
+			errs[i] = j.exchangeMemberLists(a)
 			if areSeeds && errs[i] == nil {
-				j.joined.Store(true)
+				j.hasJoined.Store(true)
 			}
 			return nil
 		})
@@ -159,26 +159,26 @@ func (j *joiner) contactAll(ctx context.Context, due []netip.AddrPort, areSeeds 
 	group.Wait() //nolint:errcheck // errs has the errors
 	for i, err := range errs {
 		if err == nil {
-			j.answered[due[i]] = time.Now()
+			j.lastContactAt[addresses[i]] = time.Now()
 			continue
 		}
-		delete(j.answered, due[i])
+		delete(j.lastContactAt, addresses[i])
 		if areSeeds && ctx.Err() == nil {
-			j.warnFailed(due[i], err)
+			j.logJoinFailure(addresses[i], err)
 		}
 	}
 }
 
-func (j *joiner) warnFailed(a netip.AddrPort, err error) {
+func (j *seedJoiner) logJoinFailure(a netip.AddrPort, err error) {
 	if why := explainKeyError(err.Error()); why != "" {
-		j.warn(why, "from", a.Addr().String())
+		j.warnRateLimited(why, "from", a.Addr().String())
 		return
 	}
 	switch member := fmt.Sprintf("%s: %s", a, explainJoinError(a.String(), err.Error())); {
-	case !j.config.Optional:
-		j.warn("cannot join", "member", member)
-	case !j.noted:
-		j.noted = true
+	case !j.config.WorksWithoutGossip:
+		j.warnRateLimited("cannot join", "member", member)
+	case !j.hasLoggedFailure:
+		j.hasLoggedFailure = true
 		j.log.Info("gossip gets no answer; the worker can do without it", "member", member)
 	}
 }

@@ -76,105 +76,105 @@ func parseKey(line string) ([]byte, error) {
 
 // KeyFile is a file of keys, one per line, that can change while the process runs.
 type KeyFile struct {
-	purpose string // "gossip" or "lease", for messages
-	path    string // empty for keys in memory
-	read    func() ([]byte, error)
-	ring    *memberlist.Keyring
-	log     *slog.Logger
-	last    string // the content and the error of the last read
+	purposeLabel   string // "gossip" or "lease", for messages
+	path           string // empty for keys in memory
+	readContent    func() ([]byte, error)
+	keyring        *memberlist.Keyring
+	log            *slog.Logger
+	lastReadResult string // the content and the error of the last read
 }
 
-// OpenKeys reads a key file. The purpose names the file in messages.
-func OpenKeys(purpose, path string, log *slog.Logger) (*KeyFile, error) {
-	return openKeys(purpose, path, func() ([]byte, error) { return os.ReadFile(path) }, log)
+// OpenKeyFile reads a key file. The purpose names the file in messages.
+func OpenKeyFile(purpose, path string, log *slog.Logger) (*KeyFile, error) {
+	return newKeyFile(purpose, path, func() ([]byte, error) { return os.ReadFile(path) }, log)
 }
 
-func openKeys(purpose, path string, read func() ([]byte, error), log *slog.Logger) (*KeyFile, error) {
-	f := &KeyFile{purpose: purpose, path: path, read: read, ring: &memberlist.Keyring{}, log: log}
-	if _, err := f.load(); err != nil {
+func newKeyFile(purpose, path string, read func() ([]byte, error), log *slog.Logger) (*KeyFile, error) {
+	f := &KeyFile{purposeLabel: purpose, path: path, readContent: read, keyring: &memberlist.Keyring{}, log: log}
+	if _, err := f.loadIfChanged(); err != nil {
 		return nil, fmt.Errorf("%s key file %s: %w", purpose, path, err)
 	}
 	return f, nil
 }
 
 // Keys returns the current keys. The first key in the file comes first. Keys is safe for concurrent use.
-func (f *KeyFile) Keys() [][]byte { return f.ring.GetKeys() }
+func (f *KeyFile) Keys() [][]byte { return f.keyring.GetKeys() }
 
-// Follow reloads the file whenever it changes, until ctx ends.
-func (f *KeyFile) Follow(ctx context.Context) {
+// ReloadOnChange reloads the file whenever it changes, until ctx ends.
+func (f *KeyFile) ReloadOnChange(ctx context.Context) {
 	tick := time.NewTicker(keyCheckInterval)
 	defer tick.Stop()
 	for {
 		select {
 		case <-tick.C:
-			f.refresh()
+			f.reloadAndLog()
 		case <-ctx.Done():
 			return
 		}
 	}
 }
 
-// refresh reloads the file. If the file is invalid, the old keys stay in use.
-func (f *KeyFile) refresh() {
+// reloadAndLog reloads the file. If the file is invalid, the old keys stay in use.
+func (f *KeyFile) reloadAndLog() {
 	if info, err := os.Stat(f.path); err == nil && !info.Mode().IsRegular() {
 		return // don't reload from a pipe, which can be read only once
 	}
-	switch changed, err := f.load(); {
+	switch changed, err := f.loadIfChanged(); {
 	case changed && err != nil:
-		f.log.Error(f.purpose+" keys not changed", "file", f.path, "error", err)
+		f.log.Error(f.purposeLabel+" keys not changed", "file", f.path, "error", err)
 	case changed:
-		f.log.Info(f.purpose+" keys changed", "file", f.path, "keys", len(f.Keys()))
+		f.log.Info(f.purposeLabel+" keys changed", "file", f.path, "keys", len(f.Keys()))
 	}
 }
 
-// load installs the file's keys if the file has changed. It detects changes by comparing the content, because
+// loadIfChanged installs the file's keys if the file has changed. It detects changes by comparing the content, because
 // reordering the keys doesn't change the size, and on some file systems may not change the modification time.
-func (f *KeyFile) load() (changed bool, err error) {
-	text, err := f.read()
+func (f *KeyFile) loadIfChanged() (changed bool, err error) {
+	text, err := f.readContent()
 	read := fmt.Sprint(string(text), err)
-	changed = read != f.last
-	f.last = read
+	changed = read != f.lastReadResult
+	f.lastReadResult = read
 	if !changed || err != nil {
 		return changed, err
 	}
 	if info, err := os.Stat(f.path); err == nil && info.Mode().Perm()&0o077 != 0 {
-		f.log.Warn(f.purpose+" key file can be read by others: chmod 600", "file", f.path)
+		f.log.Warn(f.purposeLabel+" key file can be read by others: chmod 600", "file", f.path)
 	}
 	keys, err := parseKeys(text)
 	if err != nil {
 		return true, err
 	}
-	return true, f.install(keys)
+	return true, f.replaceKeys(keys)
 }
 
-// install replaces the keys in the keyring, and makes keys[0] the primary key. It adds the new keys before it
+// replaceKeys replaces the keys in the keyring, and makes keys[0] the primary key. It adds the new keys before it
 // removes the old ones, so that no valid packet is rejected in between.
-func (f *KeyFile) install(keys [][]byte) error {
+func (f *KeyFile) replaceKeys(keys [][]byte) error {
 	for _, key := range keys {
-		if err := f.ring.AddKey(key); err != nil {
+		if err := f.keyring.AddKey(key); err != nil {
 			return err
 		}
 	}
 	// RemoveKey shifts the keyring in place, which races with decryption unless the removed key is the last one.
 	// So first push the obsolete keys to the end, by moving the wanted keys to the front with UseKey. The primary
 	// key is moved last.
-	for _, key := range slices.Backward(f.keysToMove(keys)) {
-		if err := f.ring.UseKey(key); err != nil {
+	for _, key := range slices.Backward(f.keysToMoveToFront(keys)) {
+		if err := f.keyring.UseKey(key); err != nil {
 			return err
 		}
 	}
-	for _, key := range slices.Backward(slices.Clone(f.ring.GetKeys()[len(keys):])) {
-		if err := f.ring.RemoveKey(key); err != nil {
+	for _, key := range slices.Backward(slices.Clone(f.keyring.GetKeys()[len(keys):])) {
+		if err := f.keyring.RemoveKey(key); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// keysToMove returns the keys that install must move to the front of the keyring. If the obsolete keys are already
+// keysToMoveToFront returns the keys that install must move to the front of the keyring. If the obsolete keys are already
 // at the end, only the primary key has to move.
-func (f *KeyFile) keysToMove(keys [][]byte) [][]byte {
-	after := slices.DeleteFunc(slices.Clone(f.ring.GetKeys()), func(k []byte) bool { return bytes.Equal(k, keys[0]) })
+func (f *KeyFile) keysToMoveToFront(keys [][]byte) [][]byte {
+	after := slices.DeleteFunc(slices.Clone(f.keyring.GetKeys()), func(k []byte) bool { return bytes.Equal(k, keys[0]) })
 	for i, key := range after {
 		unwanted := !slices.ContainsFunc(keys, func(k []byte) bool { return bytes.Equal(k, key) })
 		if unwanted && i < len(keys)-1 {

@@ -16,7 +16,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-func TestKeysParseAsHexAndBase64(t *testing.T) {
+func TestKeys_ParseHexAndBase64(t *testing.T) {
 	for _, size := range []int{16, 24, 32} {
 		key := bytes.Repeat([]byte{0xa7}, size)
 		for name, line := range map[string]string{
@@ -35,15 +35,15 @@ func TestKeysParseAsHexAndBase64(t *testing.T) {
 	}
 }
 
-func TestKeyErrorsNameTheLine(t *testing.T) {
+func TestKeys_ParseErrorNamesLineWithoutRevealingKey(t *testing.T) {
 	good := NewKey()
 	for text, want := range map[string]string{
-		"":                                "no key in it",
-		"# only this":                     "no key in it",
-		good + "\nsecret!!":               "line 2: neither base64 nor hex",
-		good + "\n\nYWJj":                 "line 3: a key of 3 bytes",
-		good + "\n" + good:                "line 2: the same key again",
-		strings.Join(freshKeys(17), "\n"): "17 keys",
+		"":                                   "no key in it",
+		"# only this":                        "no key in it",
+		good + "\nsecret!!":                  "line 2: neither base64 nor hex",
+		good + "\n\nYWJj":                    "line 3: a key of 3 bytes",
+		good + "\n" + good:                   "line 2: the same key again",
+		strings.Join(generateKeys(17), "\n"): "17 keys",
 	} {
 		_, err := parseKeys([]byte(text))
 		if err == nil || !strings.Contains(err.Error(), want) {
@@ -55,7 +55,7 @@ func TestKeyErrorsNameTheLine(t *testing.T) {
 	}
 }
 
-func freshKeys(n int) (keys []string) {
+func generateKeys(n int) (keys []string) {
 	for range n {
 		keys = append(keys, NewKey())
 	}
@@ -64,8 +64,8 @@ func freshKeys(n int) (keys []string) {
 
 // After any change to the key file, the keyring has exactly the file's keys, and the file's first key is the
 // primary key.
-func TestKeyringFollowsItsFile(t *testing.T) {
-	all := freshKeys(5)
+func TestKeys_KeyringMatchesFileAfterReload(t *testing.T) {
+	all := generateKeys(5)
 	file := filepath.Join(t.TempDir(), "keys")
 	rapid.Check(t, func(r *rapid.T) {
 		write := func() []string {
@@ -79,23 +79,23 @@ func TestKeyringFollowsItsFile(t *testing.T) {
 			return keys
 		}
 		write()
-		f, err := OpenKeys("gossip", file, slog.New(slog.DiscardHandler))
+		f, err := OpenKeyFile("gossip", file, slog.New(slog.DiscardHandler))
 		if err != nil {
 			r.Fatal(err)
 		}
 		for range rapid.IntRange(1, 5).Draw(r, "changes") {
 			keys := write()
-			f.refresh()
+			f.reloadAndLog()
 			r.Log(keys)
-			if got := ringKeys(f); len(got) != len(keys) || got[0] != keys[0] || fmt.Sprint(sorted(got)) != fmt.Sprint(sorted(keys)) {
+			if got := encodedKeyringKeys(f); len(got) != len(keys) || got[0] != keys[0] || fmt.Sprint(sorted(got)) != fmt.Sprint(sorted(keys)) {
 				r.Fatalf("the ring holds %v, the file %v", got, keys)
 			}
 		}
 	})
 }
 
-func ringKeys(f *KeyFile) (keys []string) {
-	for _, k := range f.ring.GetKeys() {
+func encodedKeyringKeys(f *KeyFile) (keys []string) {
+	for _, k := range f.keyring.GetKeys() {
 		keys = append(keys, base64.StdEncoding.EncodeToString(k))
 	}
 	return keys

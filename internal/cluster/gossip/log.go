@@ -6,29 +6,29 @@ import (
 	"time"
 )
 
-// libraryLog receives memberlist's log. Key mismatches become warnings, and all other lines
+// memberlistLogWriter receives memberlist's log. Key mismatches become warnings, and all other lines
 // become debug messages.
-type libraryLog struct{ *Gossip }
+type memberlistLogWriter struct{ *Gossip }
 
 // Write handles one log line.
-func (l libraryLog) Write(line []byte) (int, error) {
+func (l memberlistLogWriter) Write(line []byte) (int, error) {
 	text := string(bytes.TrimSpace(line))
 	if _, after, ok := strings.Cut(text, "memberlist: "); ok {
 		text = after
 	}
-	if strings.Contains(text, fromPipe) {
+	if strings.Contains(text, pipeLogMarker) {
 		return len(line), nil // ignore log lines about this process's own listReader
 	}
 	if why := explainKeyError(text); why != "" {
-		l.warn(why, "from", sender(text))
+		l.warnRateLimited(why, "from", parseSenderHost(text))
 	} else {
 		l.log.Debug("gossip", "says", text)
 	}
 	return len(line), nil
 }
 
-// sender extracts the peer's host from a log line.
-func sender(text string) string {
+// parseSenderHost extracts the peer's host from a log line.
+func parseSenderHost(text string) string {
 	_, from, _ := strings.Cut(text, "from=")
 	from, _, _ = strings.Cut(from, " ")
 	if host, _, err := splitAddress(from); err == nil {
@@ -53,24 +53,24 @@ func explainKeyError(text string) string {
 	return ""
 }
 
-// notGossipPort is the advice when an address answers with another protocol.
-const notGossipPort = "this is not a gossip port: use the coordinator's --gossip address (default port 7401), not its --listen address (7400)"
+// wrongPortAdvice is the advice when an address answers with another protocol.
+const wrongPortAdvice = "this is not a gossip port: use the coordinator's --gossip address (default port 7401), not its --listen address (7400)"
 
-// otherUsers is the advice when Config.SameUser refuses a connection.
-const otherUsers = "members of different users need TLS, as with --token, or --insecure on both sides"
+// differentUserAdvice is the advice when Config.RequireSameUser refuses a connection.
+const differentUserAdvice = "members of different users need TLS, as with --token, or --insecure on both sides"
 
 // explainJoinError rewrites memberlist's error of a failed join for the operator.
-func explainJoinError(member, why string) string {
-	why = strings.TrimPrefix(why, "failed to join "+member+": ")
-	if strings.Contains(why, "invalid msgType") {
-		return notGossipPort
+func explainJoinError(member, message string) string {
+	message = strings.TrimPrefix(message, "failed to join "+member+": ")
+	if strings.Contains(message, "invalid msgType") {
+		return wrongPortAdvice
 	}
-	return why
+	return message
 }
 
-// warn logs each warning at most once a minute for each peer.
-func (g *Gossip) warn(message, key, peer string) {
-	if _, ok := g.warnings.Allow(message+peer, time.Now()); ok {
-		g.log.Warn(message, key, peer)
+// warnRateLimited logs each warning at most once a minute for each peer.
+func (g *Gossip) warnRateLimited(message, peerAttrKey, peer string) {
+	if _, ok := g.warningLimit.Allow(message+peer, time.Now()); ok {
+		g.log.Warn(message, peerAttrKey, peer)
 	}
 }

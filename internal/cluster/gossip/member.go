@@ -54,12 +54,12 @@ type Member struct {
 	Role Role
 	// Term is the term in which a coordinator is the leader, or 0 if it isn't.
 	Term uint64
-	// Log names the log that a coordinator leads. It is zero if Term is 0.
-	Log LogName
-	// Addresses are the "host:port" addresses of a coordinator's gRPC server, best first.
-	Addresses []string
-	// Gossip is the member's gossip address as "host:port".
-	Gossip string
+	// LogName names the log that a coordinator leads. It is zero if Term is 0.
+	LogName LogName
+	// GRPCAddresses are the "host:port" addresses of a coordinator's gRPC server, best first.
+	GRPCAddresses []string
+	// GossipAddress is the member's gossip address as "host:port".
+	GossipAddress string
 	// Slots is the number of batches that a worker runs at once.
 	Slots int
 	// Zone is the member's location, such as a rack.

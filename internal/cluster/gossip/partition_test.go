@@ -12,26 +12,26 @@ import (
 	"time"
 )
 
-// proxy forwards UDP and TCP to a member. While it is cut, it drops all traffic.
-type proxy struct {
-	tcp *net.TCPListener
-	udp *net.UDPConn
-	cut atomic.Bool
-	// dropped gets a signal for each connection that arrives while the proxy is cut.
-	dropped chan struct{}
+// partitionProxy forwards UDP and TCP to a member. While it is cut, it drops all traffic.
+type partitionProxy struct {
+	tcp           *net.TCPListener
+	udp           *net.UDPConn
+	isPartitioned atomic.Bool
+	// droppedConns gets a signal for each connection that arrives while the proxy is cut.
+	droppedConns chan struct{}
 }
 
-// newProxy returns a proxy on a free port.
-func newProxy(t *testing.T) *proxy {
+// newPartitionProxy returns a proxy on a free port.
+func newPartitionProxy(t *testing.T) *partitionProxy {
 	t.Helper()
-	for range bindTries {
+	for range maxBindAttempts {
 		l, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
 		if err != nil {
 			t.Fatal(err)
 		}
 		u, err := net.ListenUDP("udp", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1), Port: l.Addr().(*net.TCPAddr).Port})
 		if err == nil {
-			return &proxy{tcp: l, udp: u, dropped: make(chan struct{}, 1000)}
+			return &partitionProxy{tcp: l, udp: u, droppedConns: make(chan struct{}, 1000)}
 		}
 		l.Close()
 	}
@@ -39,10 +39,10 @@ func newProxy(t *testing.T) *proxy {
 	return nil
 }
 
-func (p *proxy) addr() string { return p.tcp.Addr().String() }
+func (p *partitionProxy) addr() string { return p.tcp.Addr().String() }
 
-// forward starts forwarding to the member at an address.
-func (p *proxy) forward(t *testing.T, to string) {
+// startForwarding starts forwarding to the member at an address.
+func (p *partitionProxy) startForwarding(t *testing.T, to string) {
 	var forwarding sync.WaitGroup
 	forwarding.Go(func() { p.forwardPackets(to) })
 	forwarding.Go(func() {
@@ -61,7 +61,7 @@ func (p *proxy) forward(t *testing.T, to string) {
 	})
 }
 
-func (p *proxy) forwardPackets(to string) {
+func (p *partitionProxy) forwardPackets(to string) {
 	member := net.UDPAddrFromAddrPort(netip.MustParseAddrPort(to))
 	buffer := make([]byte, 1<<16)
 	for {
@@ -69,16 +69,16 @@ func (p *proxy) forwardPackets(to string) {
 		if err != nil {
 			return
 		}
-		if !p.cut.Load() {
+		if !p.isPartitioned.Load() {
 			p.udp.WriteTo(buffer[:n], member) //nolint:errcheck // UDP may lose packets
 		}
 	}
 }
 
-func (p *proxy) forwardStream(c net.Conn, to string) {
+func (p *partitionProxy) forwardStream(c net.Conn, to string) {
 	defer c.Close()
-	if p.cut.Load() {
-		p.dropped <- struct{}{}
+	if p.isPartitioned.Load() {
+		p.droppedConns <- struct{}{}
 		return
 	}
 	member, err := net.Dial("tcp", to)
@@ -93,7 +93,7 @@ func (p *proxy) forwardStream(c net.Conn, to string) {
 	io.Copy(c, member) //nolint:errcheck // either side may close
 }
 
-func await(t *testing.T, c <-chan struct{}) {
+func awaitSignal(t *testing.T, c <-chan struct{}) {
 	t.Helper()
 	select {
 	case <-c:
@@ -104,19 +104,19 @@ func await(t *testing.T, c <-chan struct{}) {
 
 // Two members that declared each other dead reconnect after the partition, without a seed,
 // because the coordinator contacts dead members.
-func TestPartitionHealsWithoutSeeds(t *testing.T) {
+func TestJoin_HealsPartitionWithoutSeeds(t *testing.T) {
 	t.Parallel()
-	proxies := map[string]*proxy{"w": newProxy(t), "c": newProxy(t)}
-	behind := func(name string, n *node) *node {
-		proxies[name].forward(t, n.own[1].String())
+	proxies := map[string]*partitionProxy{"w": newPartitionProxy(t), "c": newPartitionProxy(t)}
+	behind := func(name string, n *testMember) *testMember {
+		proxies[name].startForwarding(t, n.ownAddresses[1].String())
 		return n
 	}
 	cut := func(is bool) {
 		for _, p := range proxies {
-			p.cut.Store(is)
+			p.isPartitioned.Store(is)
 		}
 	}
-	w := behind("w", start(t, "w", func(c *Config) { c.Advertise = proxies["w"].addr() }))
+	w := behind("w", startMember(t, "w", func(c *Config) { c.AdvertiseAddress = proxies["w"].addr() }))
 	_, port, _ := net.SplitHostPort(proxies["w"].addr())
 	var gone atomic.Bool
 	resolve := func(context.Context, string) ([]netip.Addr, error) {
@@ -125,9 +125,9 @@ func TestPartitionHealsWithoutSeeds(t *testing.T) {
 		}
 		return []netip.Addr{netip.MustParseAddr("127.0.0.1")}, nil
 	}
-	c := behind("c", start(t, "c", func(c *Config) {
-		c.Role, c.Advertise = Coordinator, proxies["c"].addr()
-		c.Join, c.Resolve = []string{"w.example:" + port}, resolve
+	c := behind("c", startMember(t, "c", func(c *Config) {
+		c.Role, c.AdvertiseAddress = Coordinator, proxies["c"].addr()
+		c.SeedAddresses, c.Resolver = []string{"w.example:" + port}, resolve
 	}))
 	c.awaitState("w", Alive)
 	w.awaitState("c", Alive)
@@ -137,7 +137,7 @@ func TestPartitionHealsWithoutSeeds(t *testing.T) {
 	w.awaitState("c", Dead)
 	for _, p := range proxies {
 		for range 5 { // wait until the members have stopped gossiping about the death
-			await(t, p.dropped)
+			awaitSignal(t, p.droppedConns)
 		}
 	}
 	cut(false)

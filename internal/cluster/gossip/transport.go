@@ -18,36 +18,36 @@ import (
 // transport is memberlist's access to the network. Unlike memberlist's default transport, it uses ports that are
 // already open, limits incoming connections, and closes outgoing connections when ctx ends.
 type transport struct {
-	ports    *Ports
-	sameUser bool // see Config.SameUser
-	ctx      context.Context
-	packets  chan *memberlist.Packet
-	streams  chan net.Conn // incoming connections that are within the limits
+	sockets         *Sockets
+	requireSameUser bool // see Config.RequireSameUser
+	ctx             context.Context
+	incomingPackets chan *memberlist.Packet
+	incomingStreams chan net.Conn // incoming connections that are within the limits
 
-	stop      context.CancelFunc // stops the goroutines that receive packets and connections
-	receivers sync.WaitGroup
+	stopReceivers context.CancelFunc // stops the goroutines that receive packets and connections
+	receivers     sync.WaitGroup
 }
 
 // newTransport starts to receive on the ports.
-func newTransport(ctx context.Context, ports *Ports, sameUser bool, warnings *slog.Logger) *transport {
-	open, stop := context.WithCancel(context.Background())
+func newTransport(ctx context.Context, sockets *Sockets, sameUser bool, log *slog.Logger) *transport {
+	receiveCtx, stop := context.WithCancel(context.Background())
 	t := &transport{
-		ports:    ports,
-		sameUser: sameUser,
-		ctx:      ctx,
-		packets:  make(chan *memberlist.Packet),
-		streams:  make(chan net.Conn),
-		stop:     stop,
+		sockets:         sockets,
+		requireSameUser: sameUser,
+		ctx:             ctx,
+		incomingPackets: make(chan *memberlist.Packet),
+		incomingStreams: make(chan net.Conn),
+		stopReceivers:   stop,
 	}
-	t.receivers.Go(func() { t.receivePackets(open.Done()) })
-	t.receivers.Go(func() { t.acceptStreams(open.Done(), warnings) })
+	t.receivers.Go(func() { t.receivePackets(receiveCtx.Done()) })
+	t.receivers.Go(func() { t.acceptStreams(receiveCtx.Done(), log) })
 	return t
 }
 
 // Shutdown closes the ports.
 func (t *transport) Shutdown() error {
-	t.stop()
-	t.ports.Close()
+	t.stopReceivers()
+	t.sockets.Close()
 	t.receivers.Wait()
 	return nil
 }
@@ -65,12 +65,12 @@ func (t *transport) FinalAdvertiseAddr(host string, port int) (net.IP, int, erro
 }
 
 // PacketCh delivers incoming packets to memberlist.
-func (t *transport) PacketCh() <-chan *memberlist.Packet { return t.packets }
+func (t *transport) PacketCh() <-chan *memberlist.Packet { return t.incomingPackets }
 
 func (t *transport) receivePackets(stop <-chan struct{}) {
 	buffer := make([]byte, 1<<16) // holds any UDP packet
 	for {
-		n, from, err := t.ports.udp.ReadFrom(buffer)
+		n, from, err := t.sockets.udp.ReadFrom(buffer)
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
@@ -78,7 +78,7 @@ func (t *transport) receivePackets(stop <-chan struct{}) {
 			continue
 		}
 		select {
-		case t.packets <- &memberlist.Packet{Buf: bytes.Clone(buffer[:n]), From: from, Timestamp: time.Now()}:
+		case t.incomingPackets <- &memberlist.Packet{Buf: bytes.Clone(buffer[:n]), From: from, Timestamp: time.Now()}:
 		case <-stop:
 			return
 		}
@@ -89,7 +89,7 @@ func (t *transport) receivePackets(stop <-chan struct{}) {
 func (t *transport) WriteTo(packet []byte, address string) (time.Time, error) {
 	to, err := net.ResolveUDPAddr("udp", address)
 	if err == nil {
-		_, err = t.ports.udp.WriteTo(packet, to)
+		_, err = t.sockets.udp.WriteTo(packet, to)
 	}
 	return time.Now(), err
 }
@@ -112,23 +112,23 @@ func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Durati
 	if err != nil {
 		return nil, err
 	}
-	if t.sameUser {
+	if t.requireSameUser {
 		if err := sameuser.CheckServer(ctx, c); err != nil {
 			c.Close()
-			return nil, fmt.Errorf("%w; %s", err, otherUsers)
+			return nil, fmt.Errorf("%w; %s", err, differentUserAdvice)
 		}
 	}
-	return &outgoing{Conn: c, stop: context.AfterFunc(t.ctx, func() { c.Close() })}, nil
+	return &outgoingConn{Conn: c, cancelAutoClose: context.AfterFunc(t.ctx, func() { c.Close() })}, nil
 }
 
-// outgoing is a connection that is closed when the transport's context ends.
-type outgoing struct {
+// outgoingConn is a connection that is closed when the transport's context ends.
+type outgoingConn struct {
 	net.Conn
-	stop func() bool
+	cancelAutoClose func() bool
 }
 
 // Close closes the connection.
-func (c *outgoing) Close() error {
-	c.stop()
+func (c *outgoingConn) Close() error {
+	c.cancelAutoClose()
 	return c.Conn.Close()
 }

@@ -14,9 +14,9 @@ import (
 // Bans holds the banned names. It also tracks a server's open connections, so that a new ban
 // closes them. The zero value bans no name. It is safe for concurrent use.
 type Bans struct {
-	mu    sync.RWMutex
-	names []string // sorted
-	conns map[*trackedConn]bool
+	mu          sync.RWMutex
+	sortedNames []string // sorted
+	openConns   map[*trackedConn]bool
 }
 
 // Set replaces the banned names, which must be sorted. It closes the connections of banned peers, and returns how
@@ -24,13 +24,13 @@ type Bans struct {
 func (b *Bans) Set(names []string) (closed int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if slices.Equal(names, b.names) {
+	if slices.Equal(names, b.sortedNames) {
 		return 0
 	}
-	b.names = slices.Clone(names)
-	for c := range b.conns {
-		if b.check(c.peer) != nil {
-			delete(b.conns, c)
+	b.sortedNames = slices.Clone(names)
+	for c := range b.openConns {
+		if b.checkLocked(c.peer) != nil {
+			delete(b.openConns, c)
 			closed++
 			go c.Close() // close in the background, because a TLS close writes to the peer and can block
 		}
@@ -42,24 +42,24 @@ func (b *Bans) Set(names []string) (closed int) {
 func (b *Bans) Check(p Peer) error {
 	b.mu.RLock()
 	defer b.mu.RUnlock()
-	return b.check(p)
+	return b.checkLocked(p)
 }
 
-func (b *Bans) check(p Peer) error {
+func (b *Bans) checkLocked(p Peer) error {
 	if slices.Equal(p.Roles, []Role{Coordinator}) {
 		// A coordinator is never banned. A banned standby couldn't reach the leader, and would take over from it.
 		return nil
 	}
 	for _, name := range p.Names() {
-		if _, banned := slices.BinarySearch(b.names, name); banned {
+		if _, banned := slices.BinarySearch(b.sortedNames, name); banned {
 			return rpc.Errorf(api.Forbidden, "%s is banned; an operator can lift the ban (millrace admin unban)", name)
 		}
 	}
 	return nil
 }
 
-// Guard rejects the HTTPS requests of banned peers, even on connections that were opened before the ban.
-func (b *Bans) Guard(next http.Handler) http.Handler {
+// RejectBannedPeers rejects the HTTPS requests of banned peers, even on connections that were opened before the ban.
+func (b *Bans) RejectBannedPeers(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if err := b.Check(mtls.PeerOf(r.TLS.PeerCertificates[0])); err != nil {
 			w.Header().Set("Connection", "close")
@@ -70,19 +70,19 @@ func (b *Bans) Guard(next http.Handler) http.Handler {
 	})
 }
 
-// track remembers a connection until it is closed. It fails if the peer was banned
+// trackConn remembers a connection until it is closed. It fails if the peer was banned
 // during the handshake.
-func (b *Bans) track(c net.Conn, p Peer) (net.Conn, error) {
+func (b *Bans) trackConn(c net.Conn, p Peer) (net.Conn, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if err := b.check(p); err != nil {
+	if err := b.checkLocked(p); err != nil {
 		return nil, err
 	}
-	if b.conns == nil {
-		b.conns = map[*trackedConn]bool{}
+	if b.openConns == nil {
+		b.openConns = map[*trackedConn]bool{}
 	}
 	tracked := &trackedConn{c, p, b}
-	b.conns[tracked] = true
+	b.openConns[tracked] = true
 	return tracked, nil
 }
 
@@ -95,7 +95,7 @@ type trackedConn struct {
 // Close closes the connection and stops tracking it.
 func (c *trackedConn) Close() error {
 	c.bans.mu.Lock()
-	delete(c.bans.conns, c)
+	delete(c.bans.openConns, c)
 	c.bans.mu.Unlock()
 	return c.Conn.Close()
 }

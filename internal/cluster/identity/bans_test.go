@@ -16,42 +16,42 @@ import (
 
 // Banning a token also bans the workers that joined with it, even after they have renewed their certificates. A
 // banned name can't be obtained with another token.
-func TestTokenBanCoversItsWorkers(t *testing.T) {
+func TestBans_TokenBanAppliesToItsWorkers(t *testing.T) {
 	dir := newCA(t)
 	address, server := startSigner(t, dir, time.Hour)
-	leaked, other := ownWithToken(t, dir, "leaked", nil, Worker), ownWithToken(t, dir, "other", nil, Worker)
+	leaked, other := newCertStoreWithToken(t, dir, "leaked", nil, Worker), newCertStoreWithToken(t, dir, "other", nil, Worker)
 	for range 2 {
-		refresh(t, leaked, address, "w1")
+		mustRenewIfDue(t, leaked, address, "w1")
 	}
 	server.Bans().Set([]string{"leaked", "w2"})
-	wantError(t, call(t, address, open(t, leaked.Files()).ClientCredentials(Coordinator)), "tls: bad certificate")
-	conn := connect(t, address, open(t, other.Files()).ClientCredentials(Coordinator))
-	_, err := pb.NewIdentityServiceClient(conn).RenewCertificate(t.Context(), &pb.RenewCertificateRequest{SigningRequest: csr(t, freshKey(t), pkix.Name{CommonName: "w2"})})
+	wantError(t, callHealthCheck(t, address, mustOpenReloader(t, leaked.TLSFiles()).ClientCredentials(Coordinator)), "tls: bad certificate")
+	conn := connect(t, address, mustOpenReloader(t, other.TLSFiles()).ClientCredentials(Coordinator))
+	_, err := pb.NewIdentityServiceClient(conn).RenewCertificate(t.Context(), &pb.RenewCertificateRequest{SigningRequest: newSigningRequest(t, generateKey(t), pkix.Name{CommonName: "w2"})})
 	wantError(t, err, "w2 is banned")
-	refresh(t, other, address, "w3")
+	mustRenewIfDue(t, other, address, "w3")
 }
 
-// afterHandshake calls a function with each connection that has passed the handshake.
-type afterHandshake struct {
+// handshakeHook calls a function with each connection that has passed the handshake.
+type handshakeHook struct {
 	credentials.TransportCredentials
-	do func(net.Conn)
+	onHandshake func(net.Conn)
 }
 
-func (a afterHandshake) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	c, info, err := a.TransportCredentials.ServerHandshake(c)
+func (h handshakeHook) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	c, info, err := h.TransportCredentials.ServerHandshake(c)
 	if err == nil {
-		a.do(c)
+		h.onHandshake(c)
 	}
 	return c, info, err
 }
 
 // A ban closes a connection without giving a reason. The client must reconnect to learn the reason.
-func TestClientLearnsOfABanThatClosesItsFirstConnection(t *testing.T) {
+func TestBans_ClientGetsReasonAfterConnectionCloses(t *testing.T) {
 	for _, moment := range []string{"after the handshake", "during the call"} {
 		t.Run(moment, func(t *testing.T) {
 			dir := newCA(t)
-			r := open(t, issue(t, dir, "c", Coordinator))
-			creds := afterHandshake{r.ServerCredentials(), func(c net.Conn) {
+			r := mustOpenReloader(t, mustIssue(t, dir, "c", Coordinator))
+			creds := handshakeHook{r.ServerCredentials(), func(c net.Conn) {
 				if moment == "after the handshake" {
 					r.Bans().Set([]string{"anna"})
 					// Set closes the connection too, but in the background. Close it here, so that it is closed
@@ -70,7 +70,7 @@ func TestClientLearnsOfABanThatClosesItsFirstConnection(t *testing.T) {
 			}
 			go server.Serve(l) //nolint:errcheck // it ends with the test
 			defer server.Stop()
-			anna := open(t, issue(t, dir, "anna", Client))
+			anna := mustOpenReloader(t, mustIssue(t, dir, "anna", Client))
 			client, err := api.Dial(l.Addr().String(), api.WithTLS(api.TLSFiles(anna.files)))
 			if err != nil {
 				t.Fatal(err)
@@ -83,13 +83,13 @@ func TestClientLearnsOfABanThatClosesItsFirstConnection(t *testing.T) {
 }
 
 // An operator who relies on a revocation list must learn that it has no effect.
-func TestCoordinatorsRejectRevocationLists(t *testing.T) {
+func TestReloader_CoordinatorRejectsRevocationList(t *testing.T) {
 	dir := newCA(t)
-	coordinator, client := issue(t, dir, "c", Coordinator), issue(t, dir, "anna", Client)
-	if err := os.WriteFile(client.CA, append(read(t, client.CA), "-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n"...), 0o600); err != nil {
+	coordinator, client := mustIssue(t, dir, "c", Coordinator), mustIssue(t, dir, "anna", Client)
+	if err := os.WriteFile(client.CA, append(mustReadFile(t, client.CA), "-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n"...), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	_, err := Open(coordinator)
+	_, err := OpenReloader(coordinator)
 	wantError(t, err, "millrace admin ban")
-	open(t, client)
+	mustOpenReloader(t, client)
 }

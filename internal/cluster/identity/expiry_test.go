@@ -16,16 +16,16 @@ import (
 
 // The reloader starts to warn shortly before the certificate expires, and not earlier. It stops when the certificate
 // is replaced.
-func TestExpiryWarnings(t *testing.T) {
+func TestReloader_WarnsOfExpiryUntilCertificateIsReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := newCA(t)
-		f := issueBetween(t, dir, "short", -time.Hour, 26*time.Hour, Worker)
-		r, err := Open(f)
+		f := issueWithValidity(t, dir, "short", -time.Hour, 26*time.Hour, Worker)
+		r, err := OpenReloader(f)
 		if err != nil {
 			t.Fatal(err)
 		}
 		var log strings.Builder
-		r.LogTo(slog.New(slog.NewTextHandler(&log, nil)))
+		r.StartLogging(slog.New(slog.NewTextHandler(&log, nil)))
 		wantWarnings := func(after time.Duration, soon, expired int) {
 			t.Helper()
 			<-time.After(after)
@@ -41,23 +41,23 @@ func TestExpiryWarnings(t *testing.T) {
 		wantWarnings(3*time.Hour, 2, 0)
 		wantWarnings(23*time.Hour, 24, 1)
 		wantWarnings(time.Hour, 24, 2)
-		fresh := issue(t, dir, "fresh", Worker)
-		move(t, fresh.Cert, f.Cert)
-		move(t, fresh.Key, f.Key)
+		fresh := mustIssue(t, dir, "fresh", Worker)
+		replaceFile(t, fresh.Cert, f.Cert)
+		replaceFile(t, fresh.Key, f.Key)
 		wantWarnings(10*time.Hour, 24, 2)
-		if r.Name() != "fresh" {
-			t.Errorf("got the certificate of %s, want fresh", r.Name())
+		if r.CommonName() != "fresh" {
+			t.Errorf("got the certificate of %s, want fresh", r.CommonName())
 		}
 	})
 }
 
-func TestRejectionsAreRateLimited(t *testing.T) {
+func TestHandshake_RejectionLogIsRateLimited(t *testing.T) {
 	var r connlimit.LogLimit
 	start := time.Now()
 	from := func(ip string, port int) net.Addr { return &net.TCPAddr{IP: net.ParseIP(ip), Port: port} }
 	count := func(ip string, at time.Duration, err error, want string) {
 		t.Helper()
-		unlogged, log := r.Allow(rejectionKey(from(ip, 1_000+int(at/time.Second)), err), start.Add(at))
+		unlogged, log := r.Allow(rejectionLogKey(from(ip, 1_000+int(at/time.Second)), err), start.Add(at))
 		if got := fmt.Sprint(unlogged, log); got != want {
 			t.Errorf("%s after %v, %v: got %s, want %s", ip, at, err, got, want)
 		}

@@ -36,8 +36,8 @@ const (
 	Newcomer    = mtls.Newcomer
 )
 
-// PeerOf returns the peer of a gRPC call. It returns false for a call without TLS.
-func PeerOf(ctx context.Context) (Peer, bool) {
+// PeerFromContext returns the peer of a gRPC call. It returns false for a call without TLS.
+func PeerFromContext(ctx context.Context) (Peer, bool) {
 	p, ok := peer.FromContext(ctx)
 	if !ok {
 		return Peer{}, false
@@ -52,10 +52,10 @@ func PeerOf(ctx context.Context) (Peer, bool) {
 	return Peer{}, true
 }
 
-// Require checks that the peer of a gRPC call has one of the roles. A call without TLS always
+// RequireRole checks that the peer of a gRPC call has one of the roles. A call without TLS always
 // passes. The error is an *api.Error with the code Forbidden.
-func Require(ctx context.Context, roles ...Role) error {
-	p, secured := PeerOf(ctx)
+func RequireRole(ctx context.Context, roles ...Role) error {
+	p, secured := PeerFromContext(ctx)
 	if !secured || p.Has(roles...) {
 		return nil
 	}
@@ -67,7 +67,7 @@ func Require(ctx context.Context, roles ...Role) error {
 // name in its certificate. This ensures that banning the name that an operator sees does ban the peer. The error
 // is an *api.Error with the code Forbidden.
 func RequireName(ctx context.Context, name string) error {
-	if p, _ := PeerOf(ctx); p.Token != "" && p.Name != name {
+	if p, _ := PeerFromContext(ctx); p.Token != "" && p.Name != name {
 		return rpc.Errorf(api.Forbidden, "the certificate issued for the token %s has the name %s, not %q", p.Token, p.Name, name)
 	}
 	return nil

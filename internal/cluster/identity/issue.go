@@ -22,49 +22,49 @@ import (
 	"github.com/millrace/millrace/internal/base/mtls"
 )
 
-// caKey is the file name of the CA's private key in the CA's folder.
-const caKey = "ca.key"
+// caKeyFileName is the file name of the CA's private key in the CA's folder.
+const caKeyFileName = "ca.key"
 
-// Authority has the paths of a CA's certificate and key.
-type Authority struct{ Cert, Key string }
+// CAFiles has the paths of a CA's certificate and key.
+type CAFiles struct{ Cert, Key string }
 
-// AuthorityIn returns the paths that MakeCA writes in a folder.
-func AuthorityIn(dir string) Authority {
-	return Authority{filepath.Join(dir, mtls.CAFile), filepath.Join(dir, caKey)}
+// CAFilesIn returns the paths that CreateCA writes in a folder.
+func CAFilesIn(dir string) CAFiles {
+	return CAFiles{filepath.Join(dir, mtls.CAFile), filepath.Join(dir, caKeyFileName)}
 }
 
 // maxNameBytes limits the length of a certificate's name and of its group names.
 const maxNameBytes = 63
 
-// backdate is how far in the past a new certificate's validity starts, to allow for clock
+// clockSkewAllowance is how far in the past a new certificate's validity starts, to allow for clock
 // skew.
-const backdate = time.Hour
+const clockSkewAllowance = time.Hour
 
 // caExpirySlack is how far a requested certificate may outlast its CA without an error. Such a certificate is
 // shortened to expire with the CA. The slack lets a user create a CA and then a certificate with the same validity
 // period.
 const caExpirySlack = 24 * time.Hour
 
-// MakeCA creates a certificate authority in dir: the public ca.crt and the secret ca.key. It
+// CreateCA creates a certificate authority in dir: the public ca.crt and the secret ca.key. It
 // creates dir if necessary, and never overwrites a file.
-func MakeCA(dir string, validity time.Duration) error {
+func CreateCA(dir string, validity time.Duration) error {
 	if err := durable.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	der, key, err := newAuthority(validity)
+	der, key, err := generateCA(validity)
 	if err != nil {
 		return err
 	}
-	return writePair(filepath.Join(dir, mtls.CAFile), filepath.Join(dir, caKey), der, key)
+	return writeCertAndKey(filepath.Join(dir, mtls.CAFile), filepath.Join(dir, caKeyFileName), der, key)
 }
 
-// newAuthority creates a CA, and returns its DER-encoded certificate and its private key.
-func newAuthority(validity time.Duration) ([]byte, *ecdsa.PrivateKey, error) {
+// generateCA creates a CA, and returns its DER-encoded certificate and its private key.
+func generateCA(validity time.Duration) ([]byte, *ecdsa.PrivateKey, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, nil, err
 	}
-	c, err := template("millrace CA "+rand.Text()[:8], validity)
+	c, err := newCertTemplate("millrace CA "+rand.Text()[:8], validity)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -76,60 +76,60 @@ func newAuthority(validity time.Duration) ([]byte, *ecdsa.PrivateKey, error) {
 	return der, key, err
 }
 
-// Issue creates the files NAME.crt and NAME.key in dir, signed by the CA in dir. It never overwrites a file. The
+// IssueCertificate creates the files NAME.crt and NAME.key in dir, signed by the CA in dir. It never overwrites a file. The
 // hosts become subject alternative names. Millrace doesn't check these names, but other programs may.
-func Issue(dir, name string, roles []Role, hosts []string, validity time.Duration, groups ...string) (Files, error) {
-	c, err := newCertificate(name, roles, groups, validity)
+func IssueCertificate(dir, name string, roles []Role, altNames []string, validity time.Duration, groups ...string) (Files, error) {
+	c, err := newUnsignedCertificate(name, roles, groups, validity)
 	if err != nil {
 		return Files{}, err
 	}
-	for _, h := range hosts {
+	for _, h := range altNames {
 		if ip := net.ParseIP(h); ip != nil {
 			c.IPAddresses = append(c.IPAddresses, ip)
 		} else {
 			c.DNSNames = append(c.DNSNames, h)
 		}
 	}
-	return sign(dir, c)
+	return signAndSave(dir, c)
 }
 
-// sign generates a key and signs the certificate c for it. It writes the key and the certificate into the CA's
+// signAndSave generates a key and signs the certificate c for it. It writes the key and the certificate into the CA's
 // folder.
-func sign(dir string, c *x509.Certificate) (Files, error) {
-	name := c.Subject.CommonName
-	f := mtls.FilesIn(dir, name)
-	ca, err := openIssuer(f.CA, filepath.Join(dir, caKey))
+func signAndSave(dir string, cert *x509.Certificate) (Files, error) {
+	name := cert.Subject.CommonName
+	files := mtls.FilesIn(dir, name)
+	ca, err := openIssuer(files.CA, filepath.Join(dir, caKeyFileName))
 	if err != nil {
 		return Files{}, fmt.Errorf("the CA in %s: %w", dir, err)
 	}
-	if err := ca.checkOutlives(c, dir); err != nil {
+	if err := ca.checkOutlivesCert(cert, dir); err != nil {
 		return Files{}, err
 	}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return Files{}, err
 	}
-	der, err := ca.sign(c, key.Public())
+	der, err := ca.sign(cert, key.Public())
 	if err != nil {
 		return Files{}, err
 	}
-	return f, writePair(f.Cert, f.Key, der, key)
+	return files, writeCertAndKey(files.Cert, files.Key, der, key)
 }
 
-// checkOutlives returns an error if the CA, whose folder is dir, would expire well before the certificate c.
-func (a *issuer) checkOutlives(c *x509.Certificate, dir string) error {
-	if c.NotAfter.Sub(a.cert.NotAfter) >= caExpirySlack {
+// checkOutlivesCert returns an error if the CA, whose folder is dir, would expire well before the certificate c.
+func (ca *issuer) checkOutlivesCert(c *x509.Certificate, dir string) error {
+	if c.NotAfter.Sub(ca.cert.NotAfter) >= caExpirySlack {
 		return fmt.Errorf("the certificate of %q would outlive the CA in %s, which expires at %s: choose a shorter validity",
-			c.Subject.CommonName, dir, a.cert.NotAfter.Format(time.RFC3339))
+			c.Subject.CommonName, dir, ca.cert.NotAfter.Format(time.RFC3339))
 	}
 	return nil
 }
 
-// newCertificate returns an unsigned certificate. If the arguments are invalid, the error lists all their
+// newUnsignedCertificate returns an unsigned certificate. If the arguments are invalid, the error lists all their
 // problems.
-func newCertificate(name string, roles []Role, groups []string, validity time.Duration) (*x509.Certificate, error) {
-	c, err := template(name, validity)
-	errs := []error{err, checkName(name)}
+func newUnsignedCertificate(name string, roles []Role, groups []string, validity time.Duration) (*x509.Certificate, error) {
+	cert, err := newCertTemplate(name, validity)
+	errs := []error{err, checkCommonName(name)}
 	if len(roles) == 0 {
 		errs = append(errs, fmt.Errorf("no role: give one or more of %s", mtls.JoinRoles(mtls.Roles(), ", ")))
 	}
@@ -147,13 +147,13 @@ func newCertificate(name string, roles []Role, groups []string, validity time.Du
 		return nil, err
 	}
 	for _, r := range roles {
-		c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, mtls.RolePrefix+string(r))
+		cert.Subject.OrganizationalUnit = append(cert.Subject.OrganizationalUnit, mtls.RolePrefix+string(r))
 	}
 	for _, g := range groups {
-		c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, mtls.GroupPrefix+g)
+		cert.Subject.OrganizationalUnit = append(cert.Subject.OrganizationalUnit, mtls.GroupPrefix+g)
 	}
-	setKeyUsage(c, roles)
-	return c, nil
+	setKeyUsage(cert, roles)
+	return cert, nil
 }
 
 // setKeyUsage allows a certificate to authenticate a client. For a worker or a coordinator, it also allows server
@@ -166,8 +166,8 @@ func setKeyUsage(c *x509.Certificate, roles []Role) {
 	}
 }
 
-// checkName rejects names that can't be typed or used as a file name in the CA's folder.
-func checkName(name string) error {
+// checkCommonName rejects names that can't be typed or used as a file name in the CA's folder.
+func checkCommonName(name string) error {
 	if strings.ContainsFunc(name, unicode.IsControl) { // an operator could not type such a name in order to ban it
 		return fmt.Errorf("the name %.100q has a control character", name)
 	}
@@ -177,20 +177,20 @@ func checkName(name string) error {
 	return nil
 }
 
-// template returns an unsigned certificate. Signing gives it a random serial number.
-func template(name string, validity time.Duration) (*x509.Certificate, error) {
+// newCertTemplate returns an unsigned certificate. Signing gives it a random serial number.
+func newCertTemplate(name string, validity time.Duration) (*x509.Certificate, error) {
 	if validity <= 0 {
 		return nil, fmt.Errorf("a validity of %v: it must be positive", validity)
 	}
 	now := time.Now()
 	return &x509.Certificate{
 		Subject:   pkix.Name{CommonName: name},
-		NotBefore: now.Add(-backdate), NotAfter: now.Add(validity),
+		NotBefore: now.Add(-clockSkewAllowance), NotAfter: now.Add(validity),
 	}, nil
 }
 
-// writePair writes a certificate and its key. It writes neither if one of the files exists.
-func writePair(certPath, keyPath string, der []byte, key *ecdsa.PrivateKey) error {
+// writeCertAndKey writes a certificate and its key. It writes neither if one of the files exists.
+func writeCertAndKey(certPath, keyPath string, der []byte, key *ecdsa.PrivateKey) error {
 	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		return err
@@ -204,8 +204,8 @@ func writePair(certPath, keyPath string, der []byte, key *ecdsa.PrivateKey) erro
 	return writePEM(certPath, "CERTIFICATE", der, 0o644)
 }
 
-func writePEM(path, kind string, der []byte, mode fs.FileMode) error {
-	err := durable.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), mode, durable.Refuse)
+func writePEM(path, blockType string, der []byte, mode fs.FileMode) error {
+	err := durable.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: blockType, Bytes: der}), mode, durable.Refuse)
 	if errors.Is(err, fs.ErrExist) {
 		return fmt.Errorf("%s already exists: move it away first", path)
 	}

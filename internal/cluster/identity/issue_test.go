@@ -8,10 +8,10 @@ import (
 	"time"
 )
 
-func TestKeysArePrivateAndNeverOverwritten(t *testing.T) {
+func TestIssueCertificate_KeysArePrivateAndNeverOverwritten(t *testing.T) {
 	dir := newCA(t)
-	f := issue(t, dir, "w 1", Worker, Client)
-	for path, mode := range map[string]os.FileMode{f.Key: 0o600, filepath.Join(dir, caKey): 0o600, f.Cert: 0o644, f.CA: 0o644} {
+	f := mustIssue(t, dir, "w 1", Worker, Client)
+	for path, mode := range map[string]os.FileMode{f.Key: 0o600, filepath.Join(dir, caKeyFileName): 0o600, f.Cert: 0o644, f.CA: 0o644} {
 		info, err := os.Stat(path)
 		if err != nil {
 			t.Fatal(err)
@@ -20,20 +20,20 @@ func TestKeysArePrivateAndNeverOverwritten(t *testing.T) {
 			t.Errorf("%s has the mode %v, want at most %v", path, got, mode)
 		}
 	}
-	if r := open(t, f); r.Name() != "w 1" {
-		t.Errorf("got the name %q, want \"w 1\"", r.Name())
+	if r := mustOpenReloader(t, f); r.CommonName() != "w 1" {
+		t.Errorf("got the name %q, want \"w 1\"", r.CommonName())
 	}
-	wantError(t, MakeCA(dir, year), "ca.crt already exists")
-	_, err := Issue(dir, "w 1", []Role{Worker}, nil, year)
+	wantError(t, CreateCA(dir, year), "ca.crt already exists")
+	_, err := IssueCertificate(dir, "w 1", []Role{Worker}, nil, year)
 	wantError(t, err, "w 1.crt already exists")
 	if err := os.Remove(f.Cert); err != nil {
 		t.Fatal(err)
 	}
-	_, err = Issue(dir, "w 1", []Role{Worker}, nil, year)
+	_, err = IssueCertificate(dir, "w 1", []Role{Worker}, nil, year)
 	wantError(t, err, "w 1.key already exists")
 }
 
-func TestIssueRejectsInvalidArguments(t *testing.T) {
+func TestIssueCertificate_RejectsInvalidArguments(t *testing.T) {
 	dir := newCA(t)
 	for name, c := range map[string]struct {
 		roles    []Role
@@ -50,16 +50,16 @@ func TestIssueRejectsInvalidArguments(t *testing.T) {
 		"never":                 {[]Role{Worker}, 0, "positive"},
 		"older than its CA":     {[]Role{Worker}, 3 * year, "outlive the CA"},
 	} {
-		_, err := Issue(dir, name, c.roles, nil, c.validity)
+		_, err := IssueCertificate(dir, name, c.roles, nil, c.validity)
 		wantError(t, err, c.want)
 	}
-	_, err := Issue(t.TempDir(), "w", []Role{Worker}, nil, year)
+	_, err := IssueCertificate(t.TempDir(), "w", []Role{Worker}, nil, year)
 	wantError(t, err, "the CA in")
 }
 
-func TestOpenErrors(t *testing.T) {
+func TestReloader_ExplainsMissingOrMismatchedFiles(t *testing.T) {
 	dir, other := newCA(t), newCA(t)
-	f, stranger := issue(t, dir, "w", Worker), issue(t, other, "s", Worker)
+	f, stranger := mustIssue(t, dir, "w", Worker), mustIssue(t, other, "s", Worker)
 	for want, files := range map[string]Files{
 		"--tls-key is missing":       {Cert: f.Cert, CA: f.CA},
 		"--tls-ca is missing":        {Cert: f.Cert, Key: f.Key},
@@ -67,37 +67,37 @@ func TestOpenErrors(t *testing.T) {
 		"does not match":             {Cert: f.Cert, Key: stranger.Key, CA: f.CA},
 		"was signed by":              {Cert: stranger.Cert, Key: stranger.Key, CA: f.CA},
 		"not a CA's":                 {Cert: f.Cert, Key: f.Key, CA: f.Cert},
-		"keep ca.key to yourself":    {Cert: f.Cert, Key: f.Key, CA: filepath.Join(dir, caKey)},
+		"keep ca.key to yourself":    {Cert: f.Cert, Key: f.Key, CA: filepath.Join(dir, caKeyFileName)},
 		"failed to find certificate": {Cert: f.Key, Key: f.Key, CA: f.CA},
 	} {
-		_, err := Open(files)
+		_, err := OpenReloader(files)
 		wantError(t, err, want)
 	}
 }
 
 // A CA and its certificates can be created with the same validity, one after the other.
-func TestCertificateMayHaveTheValidityOfItsCA(t *testing.T) {
+func TestIssueCertificate_AllowsSameValidityAsCA(t *testing.T) {
 	dir := newCA(t)
-	f, err := Issue(dir, "w", []Role{Worker}, nil, 2*year)
+	f, err := IssueCertificate(dir, "w", []Role{Worker}, nil, 2*year)
 	if err != nil {
 		t.Fatal(err)
 	}
-	open(t, f)
+	mustOpenReloader(t, f)
 }
 
-func TestHostsBecomeAlternativeNames(t *testing.T) {
+func TestIssueCertificate_HostsBecomeAlternativeNames(t *testing.T) {
 	dir := newCA(t)
-	f, err := Issue(dir, "c", []Role{Coordinator}, []string{"mill.example", "10.0.0.1", "::1"}, year)
+	f, err := IssueCertificate(dir, "c", []Role{Coordinator}, []string{"mill.example", "10.0.0.1", "::1"}, year)
 	if err != nil {
 		t.Fatal(err)
 	}
-	leaf := open(t, f).loaded.Cert.Leaf
+	leaf := mustOpenReloader(t, f).loadedKeys.Cert.Leaf
 	if len(leaf.DNSNames) != 1 || len(leaf.IPAddresses) != 2 {
 		t.Errorf("got the names %v and the addresses %v, want 1 and 2", leaf.DNSNames, leaf.IPAddresses)
 	}
 }
 
-func TestExposure(t *testing.T) {
+func TestCheckExposure_RejectsUnsecuredPublicAddresses(t *testing.T) {
 	for _, c := range []struct {
 		listen             string
 		tls, key, insecure bool
@@ -115,7 +115,7 @@ func TestExposure(t *testing.T) {
 		{"7", false, false, true, []string{"not HOST:PORT"}},
 	} {
 		err := CheckExposure(Coordinator, c.tls, c.key, c.insecure, c.listen)
-		if open := Exposure(Coordinator, c.tls, c.key, c.listen); err != nil && c.listen != "7" && !strings.HasPrefix(err.Error(), open+": ") ||
+		if open := ExposureWarning(Coordinator, c.tls, c.key, c.listen); err != nil && c.listen != "7" && !strings.HasPrefix(err.Error(), open+": ") ||
 			err == nil && (open != "") != c.insecure {
 			t.Errorf("on %s, Exposure returns %q, which disagrees with CheckExposure", c.listen, open)
 		}

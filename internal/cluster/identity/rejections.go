@@ -9,16 +9,18 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// maxReasonBytes limits the length of a logged rejection reason. The reason may quote the name in a client's
+// maxRejectionReasonBytes limits the length of a logged rejection reason. The reason may quote the name in a client's
 // certificate, and that name can have any length.
-const maxReasonBytes = 500
+const maxRejectionReasonBytes = 500
 
-// rejectionKey returns the key by which the logging of rejections is rate-limited: the host and the reason. The
+// rejectionLogKey returns the key by which the logging of rejections is rate-limited: the host and the reason. The
 // limit is needed because a process with a wrong certificate retries every second.
-func rejectionKey(from net.Addr, err error) string { return hostOf(addrText(from)) + " " + reason(err) }
+func rejectionLogKey(from net.Addr, err error) string {
+	return hostFromAddress(formatAddr(from)) + " " + stableErrorText(err)
+}
 
-// reason returns an error's text without the parts that vary: ports and the current time.
-func reason(err error) string {
+// stableErrorText returns an error's text without the parts that vary: ports and the current time.
+func stableErrorText(err error) string {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		return op.Op + ": " + op.Err.Error()
 	}
@@ -26,16 +28,16 @@ func reason(err error) string {
 	if invalid, ok := errors.AsType[*mtls.ValidityError](err); ok {
 		text = invalid.Problem
 	}
-	return protocol.Clip(text, maxReasonBytes)
+	return protocol.Clip(text, maxRejectionReasonBytes)
 }
 
 // logRejection logs a rejected connection, subject to the rate limit.
 func (r *Reloader) logRejection(from net.Addr, err error) {
-	unlogged, log := r.rejections.Allow(rejectionKey(from, err), time.Now())
+	unlogged, log := r.rejectionLogLimit.Allow(rejectionLogKey(from, err), time.Now())
 	if !log {
 		return
 	}
-	attrs := []any{"from", addrText(from), "error", protocol.Clip(err.Error(), maxReasonBytes)}
+	attrs := []any{"from", formatAddr(from), "error", protocol.Clip(err.Error(), maxRejectionReasonBytes)}
 	if unlogged > 0 {
 		attrs = append(attrs, "unlogged", unlogged)
 	}

@@ -17,23 +17,23 @@ import (
 type Reloader struct {
 	files Files
 
-	mu     sync.Mutex
-	log    *slog.Logger
-	stamps stamps // the files' state at the last read, even if their content was invalid
-	loaded *mtls.Keys
-	timer  *time.Timer // for checkExpiry; nil before LogTo
+	mu            sync.Mutex
+	log           *slog.Logger
+	lastFileStats fileStats // the files' state at the last read, even if their content was invalid
+	loadedKeys    *mtls.Keys
+	expiryTimer   *time.Timer // for checkExpiry; nil before StartLogging
 
-	rejections connlimit.LogLimit
-	bans       Bans
+	rejectionLogLimit connlimit.LogLimit
+	bans              Bans
 }
 
-// stamps holds the file info of the certificate, key and CA files, for detecting changes. An entry is nil if the
+// fileStats holds the file info of the certificate, key and CA files, for detecting changes. An entry is nil if the
 // file is missing.
-type stamps [3]os.FileInfo
+type fileStats [3]os.FileInfo
 
-// same reports whether the files are unchanged. It also compares file identity, because a
+// unchangedSince reports whether the files are unchanged. It also compares file identity, because a
 // replacement can have the same time and size.
-func (s stamps) same(before stamps) bool {
+func (s fileStats) unchangedSince(before fileStats) bool {
 	for i, now := range s {
 		was := before[i]
 		if (now == nil) != (was == nil) {
@@ -46,27 +46,27 @@ func (s stamps) same(before stamps) bool {
 	return true
 }
 
-// Open reads and validates the files.
-func Open(f Files) (*Reloader, error) {
+// OpenReloader reads and validates the files.
+func OpenReloader(f Files) (*Reloader, error) {
 	if err := f.Check(); err != nil {
 		return nil, err
 	}
-	r := &Reloader{files: f, log: slog.Default(), stamps: stampsOf(f)}
+	r := &Reloader{files: f, log: slog.Default(), lastFileStats: statFiles(f)}
 	var err error
-	r.loaded, err = f.Read()
+	r.loadedKeys, err = f.Read()
 	if err != nil {
 		return nil, err
 	}
 	return r, nil
 }
 
-// LogTo sets the logger for reloads and rejected connections. Until it is called, slog's default logger is used.
-// LogTo also starts the hourly check that warns about the certificate's expiry.
-func (r *Reloader) LogTo(log *slog.Logger) {
+// StartLogging sets the logger for reloads and rejected connections. Until it is called, slog's default logger is used.
+// StartLogging also starts the hourly check that warns about the certificate's expiry.
+func (r *Reloader) StartLogging(log *slog.Logger) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.log = log
-	r.warnExpiry(time.Now())
+	r.warnIfExpiring(time.Now())
 }
 
 func (r *Reloader) logger() *slog.Logger {
@@ -78,47 +78,47 @@ func (r *Reloader) logger() *slog.Logger {
 // Bans returns the bans that the reloader enforces.
 func (r *Reloader) Bans() *Bans { return &r.bans }
 
-// Name returns the common name of the reloader's certificate.
-func (r *Reloader) Name() string { return mtls.PeerOf(r.current().Cert.Leaf).Name }
+// CommonName returns the common name of the reloader's certificate.
+func (r *Reloader) CommonName() string { return mtls.PeerOf(r.loadLatestKeys().Cert.Leaf).Name }
 
-// Require checks that the reloader's own certificate has a role.
-func (r *Reloader) Require(role Role) error {
-	if own := mtls.PeerOf(r.current().Cert.Leaf); !own.Has(role) {
+// RequireOwnRole checks that the reloader's own certificate has a role.
+func (r *Reloader) RequireOwnRole(role Role) error {
+	if own := mtls.PeerOf(r.loadLatestKeys().Cert.Leaf); !own.Has(role) {
 		return fmt.Errorf("the certificate %s of %s has %s, but needs the role %s: create one with millrace admin certs",
 			r.files.Cert, own.Name, own.DescribeRoles(), role)
 	}
 	return nil
 }
 
-// current reloads the files if necessary, and returns their latest valid content.
-func (r *Reloader) current() *mtls.Keys {
+// loadLatestKeys reloads the files if necessary, and returns their latest valid content.
+func (r *Reloader) loadLatestKeys() *mtls.Keys {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.refresh() && r.timer != nil {
-		r.warnExpiry(time.Now())
+	if r.reloadIfChanged() && r.expiryTimer != nil {
+		r.warnIfExpiring(time.Now())
 	}
-	return r.loaded
+	return r.loadedKeys
 }
 
-// refresh reloads the files if they have changed, and reports whether it loaded new content.
+// reloadIfChanged reloads the files if they have changed, and reports whether it loaded new content.
 // The caller holds mu.
-func (r *Reloader) refresh() bool {
-	stamps := stampsOf(r.files)
-	if stamps.same(r.stamps) {
+func (r *Reloader) reloadIfChanged() bool {
+	stats := statFiles(r.files)
+	if stats.unchangedSince(r.lastFileStats) {
 		return false
 	}
-	r.stamps = stamps
+	r.lastFileStats = stats
 	fresh, err := r.files.Read()
 	if err != nil {
 		r.log.Error("certificate not reloaded: the files do not match", "error", err)
 		return false
 	}
-	r.loaded = fresh
+	r.loadedKeys = fresh
 	r.log.Info("certificate changed", "file", r.files.Cert, "name", fresh.Cert.Leaf.Subject.CommonName, "expires", fresh.Cert.Leaf.NotAfter)
 	return true
 }
 
-func stampsOf(f Files) (s stamps) {
+func statFiles(f Files) (s fileStats) {
 	for i, path := range []string{f.Cert, f.Key, f.CA} {
 		if info, err := os.Stat(path); err == nil {
 			s[i] = info

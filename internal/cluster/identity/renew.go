@@ -15,56 +15,56 @@ import (
 	"github.com/millrace/millrace/internal/base/mtls"
 )
 
-// RenewOwn renews the certificate in f.Cert once two thirds of its lifetime have passed, even if it has already
+// RenewLocallyIfDue renews the certificate in f.Cert once two thirds of its lifetime have passed, even if it has already
 // expired. The new certificate has the same key, and a lifetime of the same length. caKeyFile holds the key of the
 // CA that signed the certificate.
-func RenewOwn(f Files, caKeyFile string) error {
-	old, err := readLeaf(f.Cert)
-	if err != nil || !isInLastThird(old, time.Now()) {
+func RenewLocallyIfDue(f Files, caKeyFile string) error {
+	old, err := readLeafCertificate(f.Cert)
+	if err != nil || !isInLastThirdOfLifetime(old, time.Now()) {
 		return err
 	}
 	ca, err := openIssuer(f.CA, caKeyFile)
 	if err != nil {
 		return err
 	}
-	c, err := renewalOf(old, "", old.NotAfter.Sub(old.NotBefore)-backdate)
+	c, err := newRenewalTemplate(old, "", old.NotAfter.Sub(old.NotBefore)-clockSkewAllowance)
 	if err != nil {
 		return err
 	}
-	return ca.replace(f.Cert, old, c)
+	return ca.replaceCertificate(f.Cert, old, c)
 }
 
-// Reissue is like RenewOwn for a certificate that Issue created, but takes the new validity from the caller. It
+// ReissueIfDue is like RenewLocallyIfDue for a certificate that Issue created, but takes the new validity from the caller. It
 // reports whether the certificate was due. A renewal keeps the old roles and groups, so Reissue fails if the caller
 // asks for different ones, rather than extend rights that the caller meant to withdraw.
-func Reissue(dir, name string, roles []Role, validity time.Duration, groups ...string) (renewed bool, err error) {
+func ReissueIfDue(dir, name string, roles []Role, validity time.Duration, groups ...string) (renewed bool, err error) {
 	f := mtls.FilesIn(dir, name)
-	old, err := readLeaf(f.Cert)
-	if err != nil || !isInLastThird(old, time.Now()) {
+	old, err := readLeafCertificate(f.Cert)
+	if err != nil || !isInLastThirdOfLifetime(old, time.Now()) {
 		return false, err
 	}
-	owner := mtls.PeerOf(old)
-	if !sameSet(owner.Roles, roles) || len(groups) > 0 && !sameSet(owner.Groups, groups) {
+	subject := mtls.PeerOf(old)
+	if !sameSet(subject.Roles, roles) || len(groups) > 0 && !sameSet(subject.Groups, groups) {
 		return false, fmt.Errorf("the certificate has the roles %v and the groups %v: to change them, move it and its key away first",
-			owner.Roles, owner.Groups)
+			subject.Roles, subject.Groups)
 	}
-	ca, err := openIssuer(f.CA, AuthorityIn(dir).Key)
+	ca, err := openIssuer(f.CA, CAFilesIn(dir).Key)
 	if err != nil {
 		return false, err
 	}
-	c, err := renewalOf(old, "", validity)
+	c, err := newRenewalTemplate(old, "", validity)
 	if err != nil {
 		return false, err
 	}
-	if err := ca.checkOutlives(c, dir); err != nil {
+	if err := ca.checkOutlivesCert(c, dir); err != nil {
 		return false, err
 	}
-	err = ca.replace(f.Cert, old, c)
+	err = ca.replaceCertificate(f.Cert, old, c)
 	return err == nil, err
 }
 
-// isInLastThird reports whether two thirds of a certificate's lifetime are over.
-func isInLastThird(c *x509.Certificate, now time.Time) bool {
+// isInLastThirdOfLifetime reports whether two thirds of a certificate's lifetime are over.
+func isInLastThirdOfLifetime(c *x509.Certificate, now time.Time) bool {
 	return c.NotAfter.Sub(now) <= c.NotAfter.Sub(c.NotBefore)/3
 }
 
@@ -73,8 +73,8 @@ func sameSet[S ~string](a, b []S) bool {
 	return slices.Equal(set(a), set(b))
 }
 
-// readLeaf returns the first certificate in a PEM file, without verifying it.
-func readLeaf(path string) (*x509.Certificate, error) {
+// readLeafCertificate returns the first certificate in a PEM file, without verifying it.
+func readLeafCertificate(path string) (*x509.Certificate, error) {
 	text, err := os.ReadFile(path)
 	if err != nil {
 		return nil, err
@@ -87,12 +87,12 @@ func readLeaf(path string) (*x509.Certificate, error) {
 	return nil, fmt.Errorf("%s contains no certificate", path)
 }
 
-// replace signs c for the key of the old certificate, and writes it in the old one's place in the file at path.
-func (a *issuer) replace(path string, old, c *x509.Certificate) error {
-	if old.CheckSignatureFrom(a.cert) != nil {
-		return fmt.Errorf("the certificate %s was not signed with the key of %s", path, a.cert.Subject.CommonName)
+// replaceCertificate signs c for the key of the old certificate, and writes it in the old one's place in the file at path.
+func (ca *issuer) replaceCertificate(path string, old, renewed *x509.Certificate) error {
+	if old.CheckSignatureFrom(ca.cert) != nil {
+		return fmt.Errorf("the certificate %s was not signed with the key of %s", path, ca.cert.Subject.CommonName)
 	}
-	der, err := a.sign(c, old.PublicKey)
+	der, err := ca.sign(renewed, old.PublicKey)
 	if err != nil {
 		return err
 	}

@@ -13,16 +13,18 @@ import (
 	"github.com/millrace/millrace/internal/base/sameuser"
 )
 
-// SameUser returns gRPC credentials without TLS, for a client or a server. They accept only a peer that runs as
+// SameUserCredentials returns gRPC credentials without TLS, for a client or a server. They accept only a peer that runs as
 // the same Unix user as this process.
-func SameUser() credentials.TransportCredentials { return sameUser{insecure.NewCredentials()} }
+func SameUserCredentials() credentials.TransportCredentials {
+	return sameUserCredentials{insecure.NewCredentials()}
+}
 
-type sameUser struct {
+type sameUserCredentials struct {
 	credentials.TransportCredentials
 }
 
 // ClientHandshake checks the server before the client sends anything.
-func (s sameUser) ClientHandshake(ctx context.Context, authority string, c net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (s sameUserCredentials) ClientHandshake(ctx context.Context, authority string, c net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	if err := sameuser.CheckServer(ctx, c); err != nil {
 		return nil, nil, err
 	}
@@ -30,7 +32,7 @@ func (s sameUser) ClientHandshake(ctx context.Context, authority string, c net.C
 }
 
 // ServerHandshake checks that the client runs as the same Unix user. A rejected client is told the reason.
-func (s sameUser) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (s sameUserCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	err := sameuser.Check(c)
 	if err == nil {
 		return s.TransportCredentials.ServerHandshake(c)
@@ -42,10 +44,10 @@ func (s sameUser) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, e
 	}
 	if tcp, ok := c.(*net.TCPConn); ok {
 		rejectPlaintext(tcp, code, fmt.Sprintf("without TLS, this coordinator serves only its own user, and %v; to share it, start it with --pki or --insecure", err))
-		lingerClose(tcp)
+		drainAndClose(tcp)
 	}
 	return nil, nil, err
 }
 
 // Clone returns a copy.
-func (s sameUser) Clone() credentials.TransportCredentials { return s }
+func (s sameUserCredentials) Clone() credentials.TransportCredentials { return s }

@@ -27,16 +27,16 @@ import (
 
 // The limits on certificate requests.
 const (
-	maxRequestBytes = 4 << 10
+	maxSigningRequestBytes = 4 << 10
 	// The rate limit. The burst lets a whole cluster start at once.
-	signsPerSecond, signBurst = 20, 200
+	maxSignaturesPerSecond, maxSignatureBurst = 20, 200
 )
 
 // issuer is a CA with its private key.
 type issuer struct {
-	cert *x509.Certificate
-	key  crypto.Signer
-	cas  []*x509.Certificate // all CAs in the CA file
+	cert   *x509.Certificate
+	key    crypto.Signer
+	allCAs []*x509.Certificate // all CAs in the CA file
 }
 
 // openIssuer reads a CA's key, and finds the matching certificate in a CA file.
@@ -61,28 +61,28 @@ func openIssuer(caFile, keyFile string) (*issuer, error) {
 }
 
 // sign signs a certificate for a key. The certificate expires no later than the CA.
-func (a *issuer) sign(c *x509.Certificate, key crypto.PublicKey) ([]byte, error) {
-	if c.NotAfter.After(a.cert.NotAfter) {
-		c.NotAfter = a.cert.NotAfter
+func (ca *issuer) sign(c *x509.Certificate, key crypto.PublicKey) ([]byte, error) {
+	if c.NotAfter.After(ca.cert.NotAfter) {
+		c.NotAfter = ca.cert.NotAfter
 	}
-	return x509.CreateCertificate(rand.Reader, c, a.cert, key, a.key)
+	return x509.CreateCertificate(rand.Reader, c, ca.cert, key, ca.key)
 }
 
 // Signer renews certificates and exchanges tokens for certificates.
 type Signer struct {
-	reloader *Reloader
-	keyFile  string
-	valid    time.Duration
-	limit    *rate.Limiter
+	reloader     *Reloader
+	caKeyFile    string
+	certValidity time.Duration
+	rateLimiter  *rate.Limiter
 }
 
-// Signer returns a signer that issues certificates with the given validity. The key must
+// NewSigner returns a signer that issues certificates with the given validity. The key must
 // belong to one of the reloader's CAs.
-func (r *Reloader) Signer(keyFile string, valid time.Duration) (*Signer, error) {
-	if _, err := openIssuer(r.files.CA, keyFile); err != nil {
+func (r *Reloader) NewSigner(caKeyFile string, validity time.Duration) (*Signer, error) {
+	if _, err := openIssuer(r.files.CA, caKeyFile); err != nil {
 		return nil, err
 	}
-	return &Signer{r, keyFile, valid, rate.NewLimiter(signsPerSecond, signBurst)}, nil
+	return &Signer{r, caKeyFile, validity, rate.NewLimiter(maxSignaturesPerSecond, maxSignatureBurst)}, nil
 }
 
 // Renew issues a certificate for the key in a signing request (PKCS #10, in DER). It returns the certificate and
@@ -96,41 +96,41 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 		return nil, Peer{}, rpc.Errorf(api.Invalid, "a certificate request needs a client certificate: use TLS")
 	}
 	chain := info.State.PeerCertificates
-	if err := s.reloader.accept(chain); err != nil {
+	if err := s.reloader.verifyClient(chain); err != nil {
 		// The caller's certificate has expired or been banned since the handshake.
 		return nil, Peer{}, rpc.Errorf(api.Forbidden, "%v", err)
 	}
-	if !s.limit.Allow() {
+	if !s.rateLimiter.Allow() {
 		return nil, Peer{}, rpc.Errorf(api.Full, "too many certificate requests; try again in a moment")
 	}
-	wanted, err := readRequest(request)
+	csr, err := parseSigningRequest(request)
 	if err != nil {
 		return nil, Peer{}, rpc.Errorf(api.Invalid, "the signing request: %v", err)
 	}
-	c, err := renewalOf(chain[0], wanted.Subject.CommonName, s.valid)
+	cert, err := newRenewalTemplate(chain[0], csr.Subject.CommonName, s.certValidity)
 	if err != nil {
 		return nil, Peer{}, rpc.Errorf(api.Invalid, "the signing request: %v", err)
 	}
-	ca, err := openIssuer(s.reloader.files.CA, s.keyFile)
+	ca, err := openIssuer(s.reloader.files.CA, s.caKeyFile)
 	if err != nil {
 		return nil, Peer{}, err
 	}
-	owner := mtls.PeerOf(c)
-	if err := s.reloader.bans.Check(owner); err != nil {
+	subject := mtls.PeerOf(cert)
+	if err := s.reloader.bans.Check(subject); err != nil {
 		return nil, Peer{}, err
 	}
-	der, err := ca.sign(c, wanted.PublicKey)
+	der, err := ca.sign(cert, csr.PublicKey)
 	if err == nil {
-		s.reloader.logger().Info("certificate issued", "name", owner.Name, "roles", owner.Roles, "groups", owner.Groups,
-			"by", chain[0].Subject.CommonName, "from", addrText(p.Addr), "expires", c.NotAfter)
+		s.reloader.logger().Info("certificate issued", "name", subject.Name, "roles", subject.Roles, "groups", subject.Groups,
+			"by", chain[0].Subject.CommonName, "from", formatAddr(p.Addr), "expires", cert.NotAfter)
 	}
-	return der, owner, err
+	return der, subject, err
 }
 
-// readRequest parses a signing request and checks that its sender holds the private key.
-func readRequest(der []byte) (*x509.CertificateRequest, error) {
-	if len(der) > maxRequestBytes {
-		return nil, fmt.Errorf("it has %d bytes, and may have %d", len(der), maxRequestBytes)
+// parseSigningRequest parses a signing request and checks that its sender holds the private key.
+func parseSigningRequest(der []byte) (*x509.CertificateRequest, error) {
+	if len(der) > maxSigningRequestBytes {
+		return nil, fmt.Errorf("it has %d bytes, and may have %d", len(der), maxSigningRequestBytes)
 	}
 	r, err := x509.ParseCertificateRequest(der)
 	if err != nil {
@@ -143,18 +143,18 @@ func readRequest(der []byte) (*x509.CertificateRequest, error) {
 	return nil, fmt.Errorf("a key of %v: it must be one of ECDSA or Ed25519", r.PublicKeyAlgorithm)
 }
 
-// renewalOf returns an unsigned certificate with the same identity as the old certificate and a new validity
+// newRenewalTemplate returns an unsigned certificate with the same identity as the old certificate and a new validity
 // period. If the old one is a token, the roles that it promises become real roles. The argument `name` is used
 // only for a worker's token; otherwise the old name is kept.
-func renewalOf(old *x509.Certificate, name string, valid time.Duration) (*x509.Certificate, error) {
+func newRenewalTemplate(old *x509.Certificate, workerName string, validity time.Duration) (*x509.Certificate, error) {
 	oldName := old.Subject.CommonName
 	if !slices.Equal(mtls.RolesIn(old, mtls.PromisePrefix), []Role{Worker}) {
-		name = oldName
+		workerName = oldName
 	}
-	if err := checkName(name); err != nil {
+	if err := checkCommonName(workerName); err != nil {
 		return nil, err
 	}
-	c, err := template(name, valid)
+	c, err := newCertTemplate(workerName, validity)
 	if err != nil {
 		return nil, err
 	}

@@ -41,8 +41,8 @@ func (s signerService) RenewCertificate(ctx context.Context, r *pb.RenewCertific
 // startSigner starts a server that signs with the CA in a folder.
 func startSigner(t *testing.T, dir string, valid time.Duration) (address string, r *Reloader) {
 	t.Helper()
-	r = open(t, issue(t, dir, "c-"+rand.Text(), Coordinator))
-	signer, err := r.Signer(filepath.Join(dir, caKey), valid)
+	r = mustOpenReloader(t, mustIssue(t, dir, "c-"+rand.Text(), Coordinator))
+	signer, err := r.NewSigner(filepath.Join(dir, caKeyFileName), valid)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -51,14 +51,14 @@ func startSigner(t *testing.T, dir string, valid time.Duration) (address string,
 		t.Fatal(err)
 	}
 	s := grpc.NewServer(grpc.Creds(r.ServerCredentials()))
-	pb.RegisterIdentityServiceServer(s, signerService{Signer: signer, authorities: func() []byte { return read(t, filepath.Join(dir, mtls.CAFile)) }})
+	pb.RegisterIdentityServiceServer(s, signerService{Signer: signer, authorities: func() []byte { return mustReadFile(t, filepath.Join(dir, mtls.CAFile)) }})
 	go s.Serve(l) //nolint:errcheck // it ends with the test
 	t.Cleanup(s.Stop)
 	return l.Addr().String(), r
 }
 
-// csr returns a signing request.
-func csr(t *testing.T, key crypto.Signer, subject pkix.Name) []byte {
+// newSigningRequest returns a signing request.
+func newSigningRequest(t *testing.T, key crypto.Signer, subject pkix.Name) []byte {
 	t.Helper()
 	der, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{Subject: subject}, key)
 	if err != nil {
@@ -67,7 +67,7 @@ func csr(t *testing.T, key crypto.Signer, subject pkix.Name) []byte {
 	return der
 }
 
-func freshKey(t testing.TB) *ecdsa.PrivateKey {
+func generateKey(t testing.TB) *ecdsa.PrivateKey {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		t.Fatal(err)
@@ -75,18 +75,18 @@ func freshKey(t testing.TB) *ecdsa.PrivateKey {
 	return key
 }
 
-// ownWithToken returns an Own that holds a new token.
-func ownWithToken(t *testing.T, dir, name string, groups []string, roles ...Role) *Own {
+// newCertStoreWithToken returns an Own that holds a new token.
+func newCertStoreWithToken(t *testing.T, dir, name string, groups []string, roles ...Role) *CertStore {
 	t.Helper()
-	text, err := NewToken(AuthorityIn(dir), TokenSpec{Name: name, Roles: roles, Groups: groups, Valid: time.Hour})
+	text, err := NewToken(CAFilesIn(dir), TokenSpec{Name: name, Roles: roles, Groups: groups, Validity: time.Hour})
 	if err != nil {
 		t.Fatal(err)
 	}
-	token, err := ReadToken(text)
+	token, err := ParseToken(text)
 	if err != nil {
 		t.Fatal(err)
 	}
-	o, err := OpenOwn(t.TempDir(), token)
+	o, err := OpenCertStore(t.TempDir(), token)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -94,7 +94,7 @@ func ownWithToken(t *testing.T, dir, name string, groups []string, roles ...Role
 }
 
 // A request can't add roles or groups, and only a worker can choose its name.
-func TestRequestsCannotEscalate(t *testing.T) {
+func TestSigner_RequestCannotAddRolesOrGroups(t *testing.T) {
 	dir := newCA(t)
 	address, _ := startSigner(t, dir, time.Hour)
 	greedy := pkix.Name{CommonName: "greedy", OrganizationalUnit: []string{
@@ -106,14 +106,14 @@ func TestRequestsCannotEscalate(t *testing.T) {
 		roles  []Role
 		groups []string
 	}{
-		"a client's token":       {ownWithToken(t, dir, "anna", []string{"data"}, Client).Files(), "anna", []Role{Client}, []string{"data"}},
-		"a worker's token":       {ownWithToken(t, dir, "token-1", nil, Worker).Files(), "greedy", []Role{Worker}, nil},
-		"a token for both":       {ownWithToken(t, dir, "bob", nil, Worker, Client).Files(), "bob", []Role{Worker, Client}, nil},
-		"a client's certificate": {issue(t, dir, "carla", Client), "carla", []Role{Client}, nil},
-		"a worker's certificate": {issue(t, dir, "w1", Worker), "w1", []Role{Worker}, nil},
+		"a client's token":       {newCertStoreWithToken(t, dir, "anna", []string{"data"}, Client).TLSFiles(), "anna", []Role{Client}, []string{"data"}},
+		"a worker's token":       {newCertStoreWithToken(t, dir, "token-1", nil, Worker).TLSFiles(), "greedy", []Role{Worker}, nil},
+		"a token for both":       {newCertStoreWithToken(t, dir, "bob", nil, Worker, Client).TLSFiles(), "bob", []Role{Worker, Client}, nil},
+		"a client's certificate": {mustIssue(t, dir, "carla", Client), "carla", []Role{Client}, nil},
+		"a worker's certificate": {mustIssue(t, dir, "w1", Worker), "w1", []Role{Worker}, nil},
 	} {
-		conn := connect(t, address, open(t, c.files).ClientCredentials(Coordinator))
-		got, err := pb.NewIdentityServiceClient(conn).RenewCertificate(t.Context(), &pb.RenewCertificateRequest{SigningRequest: csr(t, freshKey(t), greedy)})
+		conn := connect(t, address, mustOpenReloader(t, c.files).ClientCredentials(Coordinator))
+		got, err := pb.NewIdentityServiceClient(conn).RenewCertificate(t.Context(), &pb.RenewCertificateRequest{SigningRequest: newSigningRequest(t, generateKey(t), greedy)})
 		if err != nil {
 			t.Errorf("%s: %v", what, err)
 			continue
@@ -128,21 +128,21 @@ func TestRequestsCannotEscalate(t *testing.T) {
 	}
 }
 
-func TestBadSigningRequests(t *testing.T) {
+func TestSigner_RejectsInvalidRequests(t *testing.T) {
 	dir := newCA(t)
 	address, _ := startSigner(t, dir, time.Hour)
-	conn := connect(t, address, open(t, ownWithToken(t, dir, "token-1", nil, Worker).Files()).ClientCredentials(Coordinator))
+	conn := connect(t, address, mustOpenReloader(t, newCertStoreWithToken(t, dir, "token-1", nil, Worker).TLSFiles()).ClientCredentials(Coordinator))
 	rsaKey, err := rsa.GenerateKey(rand.Reader, 2048)
 	if err != nil {
 		t.Fatal(err)
 	}
-	stolen := csr(t, freshKey(t), pkix.Name{CommonName: "w"})
+	stolen := newSigningRequest(t, generateKey(t), pkix.Name{CommonName: "w"})
 	stolen[len(stolen)-1] ^= 1 // an invalid signature: the sender doesn't hold the key
 	for want, request := range map[string][]byte{
 		"asn1":            []byte("what"),
-		"may have 4096":   make([]byte, maxRequestBytes+1),
-		"RSA":             csr(t, rsaKey, pkix.Name{CommonName: "w"}),
-		"can't be a path": csr(t, freshKey(t), pkix.Name{CommonName: "../w"}),
+		"may have 4096":   make([]byte, maxSigningRequestBytes+1),
+		"RSA":             newSigningRequest(t, rsaKey, pkix.Name{CommonName: "w"}),
+		"can't be a path": newSigningRequest(t, generateKey(t), pkix.Name{CommonName: "../w"}),
 		"verification":    stolen,
 	} {
 		_, err := pb.NewIdentityServiceClient(conn).RenewCertificate(t.Context(), &pb.RenewCertificateRequest{SigningRequest: request})
@@ -154,18 +154,18 @@ func TestBadSigningRequests(t *testing.T) {
 }
 
 func FuzzSigningRequest(f *testing.F) {
-	der, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{Subject: pkix.Name{CommonName: "w"}}, freshKey(f))
+	der, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{Subject: pkix.Name{CommonName: "w"}}, generateKey(f))
 	if err != nil {
 		f.Fatal(err)
 	}
 	f.Add(der)
 	presented := &x509.Certificate{Subject: pkix.Name{CommonName: "token-1", OrganizationalUnit: []string{mtls.PromisePrefix + "worker", mtls.RolePrefix + "newcomer"}}}
 	f.Fuzz(func(t *testing.T, der []byte) {
-		r, err := readRequest(der)
+		r, err := parseSigningRequest(der)
 		if err != nil {
 			return
 		}
-		c, err := renewalOf(presented, r.Subject.CommonName, time.Hour)
+		c, err := newRenewalTemplate(presented, r.Subject.CommonName, time.Hour)
 		if err != nil {
 			return
 		}
@@ -175,29 +175,29 @@ func FuzzSigningRequest(f *testing.F) {
 	})
 }
 
-func TestCoordinatorRenewsItsOwnCertificate(t *testing.T) {
+func TestRenewLocally_RenewsExpiredButNotFreshCertificate(t *testing.T) {
 	dir := newCA(t)
-	c, err := newCertificate("c", []Role{Coordinator}, nil, time.Hour)
+	c, err := newUnsignedCertificate("c", []Role{Coordinator}, nil, time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}
 	c.NotBefore, c.NotAfter = time.Now().Add(-4*time.Hour), time.Now().Add(-time.Hour)
-	files, err := sign(dir, c)
+	files, err := signAndSave(dir, c)
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = Open(files)
+	_, err = OpenReloader(files)
 	wantError(t, err, "expired")
-	stranger := AuthorityIn(newCA(t))
-	wantError(t, RenewOwn(Files{Cert: files.Cert, Key: files.Key, CA: stranger.Cert}, stranger.Key), "was not signed with")
+	stranger := CAFilesIn(newCA(t))
+	wantError(t, RenewLocallyIfDue(Files{Cert: files.Cert, Key: files.Key, CA: stranger.Cert}, stranger.Key), "was not signed with")
 	var versions [2]string
 	for i := range versions {
-		if err := RenewOwn(files, AuthorityIn(dir).Key); err != nil {
+		if err := RenewLocallyIfDue(files, CAFilesIn(dir).Key); err != nil {
 			t.Fatal(err)
 		}
-		versions[i] = string(read(t, files.Cert))
+		versions[i] = string(mustReadFile(t, files.Cert))
 	}
-	if err := open(t, files).Require(Coordinator); err != nil {
+	if err := mustOpenReloader(t, files).RequireOwnRole(Coordinator); err != nil {
 		t.Error(err)
 	}
 	if versions[0] != versions[1] {

@@ -27,23 +27,23 @@ const (
 // Token lets a worker or a person join a cluster. It contains a certificate and a key, which its user exchanges
 // for a certificate of their own. It also contains the cluster's CAs, gossip keys and addresses.
 type Token struct {
-	cert tls.Certificate
-	cas  []*x509.Certificate
+	cert    tls.Certificate
+	caCerts []*x509.Certificate
 	// gossipKeys is the content of the gossip key file, or nil.
 	gossipKeys []byte
-	addresses  Addresses
+	addresses  CoordinatorAddresses
 }
 
-// Addresses lists a cluster's coordinators, each as HOST:PORT.
-type Addresses struct {
+// CoordinatorAddresses lists a cluster's coordinators, each as HOST:PORT.
+type CoordinatorAddresses struct {
 	Servers []string // for clients
 	Gossip  []string // for joining workers
 }
 
 // encodedToken is the ASN.1 structure of a token.
 type encodedToken struct {
-	Seed, Certificate, Authorities, GossipKeys []byte
-	Addresses                                  Addresses `asn1:"optional"`
+	PrivateKeySeed, Certificate, CACertificates, GossipKeys []byte
+	Addresses                                               CoordinatorAddresses `asn1:"optional"`
 }
 
 // TokenSpec describes a token.
@@ -54,17 +54,17 @@ type TokenSpec struct {
 	// Roles and Groups go into the certificate that the token is exchanged for.
 	Roles  []Role
 	Groups []string
-	// Valid is how long the token can be used.
-	Valid time.Duration
+	// Validity is how long the token can be used.
+	Validity time.Duration
 	// GossipKeys is the content of the gossip key file. It is included only in tokens for workers.
 	GossipKeys []byte
 	// Addresses may be empty.
-	Addresses Addresses
+	Addresses CoordinatorAddresses
 }
 
 // NewToken returns a token as text, signed with the key of one of the CAs in ca.Cert.
-func NewToken(ca Authority, spec TokenSpec) (string, error) {
-	c, err := newCertificate(spec.Name, spec.Roles, spec.Groups, spec.Valid)
+func NewToken(ca CAFiles, spec TokenSpec) (string, error) {
+	cert, err := newUnsignedCertificate(spec.Name, spec.Roles, spec.Groups, spec.Validity)
 	if err != nil {
 		return "", err
 	}
@@ -72,10 +72,10 @@ func NewToken(ca Authority, spec TokenSpec) (string, error) {
 		if role == Coordinator || role == Monitor {
 			return "", fmt.Errorf("%ss can't use tokens: create a certificate (millrace admin certs)", role)
 		}
-		c.Subject.OrganizationalUnit[i] = mtls.PromisePrefix + string(role)
+		cert.Subject.OrganizationalUnit[i] = mtls.PromisePrefix + string(role)
 	}
-	c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, mtls.RolePrefix+string(Newcomer))
-	setKeyUsage(c, nil)
+	cert.Subject.OrganizationalUnit = append(cert.Subject.OrganizationalUnit, mtls.RolePrefix+string(Newcomer))
+	setKeyUsage(cert, nil)
 	signer, err := openIssuer(ca.Cert, ca.Key)
 	if err != nil {
 		return "", err
@@ -84,18 +84,18 @@ func NewToken(ca Authority, spec TokenSpec) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	w := encodedToken{Seed: private.Seed(), Addresses: spec.Addresses}
+	encoded := encodedToken{PrivateKeySeed: private.Seed(), Addresses: spec.Addresses}
 	if slices.Contains(spec.Roles, Worker) {
-		w.GossipKeys = spec.GossipKeys
+		encoded.GossipKeys = spec.GossipKeys
 	}
-	w.Certificate, err = signer.sign(c, public)
+	encoded.Certificate, err = signer.sign(cert, public)
 	if err != nil {
 		return "", err
 	}
-	for _, c := range signer.cas {
-		w.Authorities = append(w.Authorities, c.Raw...)
+	for _, cert := range signer.allCAs {
+		encoded.CACertificates = append(encoded.CACertificates, cert.Raw...)
 	}
-	der, err := asn1.Marshal(w)
+	der, err := asn1.Marshal(encoded)
 	if err != nil {
 		return "", err
 	}
@@ -106,67 +106,67 @@ func NewToken(ca Authority, spec TokenSpec) (string, error) {
 	return token, nil
 }
 
-// ReadToken parses a token. It doesn't check whether the token has expired.
-func ReadToken(text string) (*Token, error) {
+// ParseToken parses a token. It doesn't check whether the token has expired.
+func ParseToken(text string) (*Token, error) {
 	text = strings.TrimSpace(text)
-	encoded, begins := strings.CutPrefix(text, TokenPrefix)
+	encoded, hasPrefix := strings.CutPrefix(text, TokenPrefix)
 	switch {
-	case !begins:
+	case !hasPrefix:
 		return nil, fmt.Errorf("this is not a token: tokens begin with %s (see millrace admin token create)", TokenPrefix)
 	case len(text) > maxTokenBytes:
 		return nil, fmt.Errorf("this is not a token: it has %d bytes, and the limit is %d", len(text), maxTokenBytes)
 	}
-	t, err := decode(encoded)
+	t, err := decodeToken(encoded)
 	if err != nil {
 		return nil, fmt.Errorf("the token is broken; was all of it copied? (%w)", err)
 	}
 	return t, nil
 }
 
-func decode(encoded string) (*Token, error) {
+func decodeToken(encoded string) (*Token, error) {
 	der, err := base64.RawURLEncoding.Strict().DecodeString(encoded)
 	if err != nil {
 		return nil, err
 	}
-	var w encodedToken
-	if rest, err := asn1.Unmarshal(der, &w); err != nil {
+	var fields encodedToken
+	if rest, err := asn1.Unmarshal(der, &fields); err != nil {
 		return nil, err
 	} else if len(rest) > 0 {
 		return nil, fmt.Errorf("%d bytes too many", len(rest))
 	}
-	t := &Token{gossipKeys: w.GossipKeys, addresses: w.Addresses}
-	leaf, err := x509.ParseCertificate(w.Certificate)
+	t := &Token{gossipKeys: fields.GossipKeys, addresses: fields.Addresses}
+	leaf, err := x509.ParseCertificate(fields.Certificate)
 	if err != nil {
 		return nil, err
 	}
-	t.cas, err = x509.ParseCertificates(w.Authorities)
+	t.caCerts, err = x509.ParseCertificates(fields.CACertificates)
 	if err != nil {
 		return nil, err
 	}
-	if len(w.Seed) != ed25519.SeedSize {
+	if len(fields.PrivateKeySeed) != ed25519.SeedSize {
 		return nil, errors.New("its key has a wrong size")
 	}
-	key := ed25519.NewKeyFromSeed(w.Seed)
+	key := ed25519.NewKeyFromSeed(fields.PrivateKeySeed)
 	if !key.Public().(ed25519.PublicKey).Equal(leaf.PublicKey) {
 		return nil, errors.New("its key does not match its certificate")
 	}
-	if !t.signed(leaf) {
+	if !t.trustsIssuerOf(leaf) {
 		return nil, errors.New("none of its CAs signed it")
 	}
 	t.cert = tls.Certificate{Certificate: [][]byte{leaf.Raw}, PrivateKey: key, Leaf: leaf}
 	return t, nil
 }
 
-// signed reports whether one of the token's CAs signed a certificate.
-func (t *Token) signed(c *x509.Certificate) bool {
-	return slices.ContainsFunc(t.cas, func(ca *x509.Certificate) bool {
+// trustsIssuerOf reports whether one of the token's CAs signed a certificate.
+func (t *Token) trustsIssuerOf(c *x509.Certificate) bool {
+	return slices.ContainsFunc(t.caCerts, func(ca *x509.Certificate) bool {
 		return ca.IsCA && bytes.Equal(ca.RawSubject, c.RawIssuer) && c.CheckSignatureFrom(ca) == nil
 	})
 }
 
-// predates reports whether the certificate c comes from the token's cluster and is at least as new as the token.
-func (t *Token) predates(c *x509.Certificate) bool {
-	return t.signed(c) && !c.NotBefore.Before(t.cert.Leaf.NotBefore)
+// isSupersededBy reports whether the certificate c comes from the token's cluster and is at least as new as the token.
+func (t *Token) isSupersededBy(c *x509.Certificate) bool {
+	return t.trustsIssuerOf(c) && !c.NotBefore.Before(t.cert.Leaf.NotBefore)
 }
 
 // Name returns the token's name (see TokenSpec.Name).
@@ -174,10 +174,10 @@ func (t *Token) Name() string { return t.cert.Leaf.Subject.CommonName }
 
 // Addresses are the coordinators that ran when the token was created. They are empty
 // in a token that was created without a coordinator.
-func (t *Token) Addresses() Addresses { return t.addresses }
+func (t *Token) Addresses() CoordinatorAddresses { return t.addresses }
 
-// For returns an error unless the token can be exchanged for a certificate with one of the given roles.
-func (t *Token) For(roles ...Role) error {
+// RequirePromisedRole returns an error unless the token can be exchanged for a certificate with one of the given roles.
+func (t *Token) RequirePromisedRole(roles ...Role) error {
 	promised := mtls.RolesIn(t.cert.Leaf, mtls.PromisePrefix)
 	if slices.ContainsFunc(roles, func(r Role) bool { return slices.Contains(promised, r) }) {
 		return nil
@@ -193,9 +193,9 @@ func (t *Token) checkExpiry(now time.Time) error {
 	return nil
 }
 
-// authorities returns the token's CAs in PEM.
-func (t *Token) authorities() (text []byte) {
-	for _, ca := range t.cas {
+// caCertsPEM returns the token's CAs in PEM.
+func (t *Token) caCertsPEM() (text []byte) {
+	for _, ca := range t.caCerts {
 		text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.Raw})...)
 	}
 	return text

@@ -10,59 +10,59 @@ import (
 	"time"
 )
 
-func token(t testing.TB, dir string, valid time.Duration) string {
+func newClientToken(t testing.TB, dir string, valid time.Duration) string {
 	t.Helper()
-	text, err := NewToken(AuthorityIn(dir), TokenSpec{Name: "anna", Roles: []Role{Client}, Groups: []string{"data"}, GossipKeys: []byte("only for workers\n"), Valid: valid})
+	text, err := NewToken(CAFilesIn(dir), TokenSpec{Name: "anna", Roles: []Role{Client}, Groups: []string{"data"}, GossipKeys: []byte("only for workers\n"), Validity: valid})
 	if err != nil {
 		t.Fatal(err)
 	}
 	return text
 }
 
-func TestReadTokenRejectsMalformedText(t *testing.T) {
+func TestToken_RejectsMalformedText(t *testing.T) {
 	dir := newCA(t)
-	text := token(t, dir, time.Hour)
-	if got, err := ReadToken(" " + text + "\n"); err != nil || got.Name() != "anna" || len(got.gossipKeys) != 0 {
+	text := newClientToken(t, dir, time.Hour)
+	if got, err := ParseToken(" " + text + "\n"); err != nil || got.Name() != "anna" || len(got.gossipKeys) != 0 {
 		t.Errorf("got %+v, %v; want anna's token without gossip keys", got, err)
 	}
 	for n := range len(text) {
-		if _, err := ReadToken(text[:n]); err == nil {
+		if _, err := ParseToken(text[:n]); err == nil {
 			t.Errorf("ReadToken accepted the first %d of %d bytes", n, len(text))
 		}
 	}
-	got, err := ReadToken(text)
-	if err != nil || got.For(Operator, Client) != nil {
+	got, err := ParseToken(text)
+	if err != nil || got.RequirePromisedRole(Operator, Client) != nil {
 		t.Errorf("got %v, %v; want a token for a client", got, err)
 	}
-	wantError(t, got.For(Worker), "the token anna is for a client", "a worker token is needed")
-	_, err = ReadToken(text[:len(text)-9])
+	wantError(t, got.RequirePromisedRole(Worker), "the token anna is for a client", "a worker token is needed")
+	_, err = ParseToken(text[:len(text)-9])
 	wantError(t, err, "broken", "was all of it copied")
-	_, err = ReadToken("password")
+	_, err = ParseToken("password")
 	wantError(t, err, "begin with mr1-")
-	_, err = ReadToken(text + strings.Repeat("A", maxTokenBytes))
+	_, err = ParseToken(text + strings.Repeat("A", maxTokenBytes))
 	wantError(t, err, "the limit is")
 }
 
 // A token can't be assembled from parts of other tokens.
-func TestForgedTokensAreRejected(t *testing.T) {
-	ours, theirs := decodeToken(t, token(t, newCA(t), time.Hour)), decodeToken(t, token(t, newCA(t), time.Hour))
+func TestToken_RejectsForgery(t *testing.T) {
+	ours, theirs := unmarshalToken(t, newClientToken(t, newCA(t), time.Hour)), unmarshalToken(t, newClientToken(t, newCA(t), time.Hour))
 	for want, w := range map[string]encodedToken{
-		"does not match":  {theirs.Seed, ours.Certificate, ours.Authorities, nil, Addresses{}},
-		"none of its CAs": {ours.Seed, ours.Certificate, theirs.Authorities, nil, Addresses{}},
-		"wrong size":      {ours.Seed[1:], ours.Certificate, ours.Authorities, nil, Addresses{}},
+		"does not match":  {theirs.PrivateKeySeed, ours.Certificate, ours.CACertificates, nil, CoordinatorAddresses{}},
+		"none of its CAs": {ours.PrivateKeySeed, ours.Certificate, theirs.CACertificates, nil, CoordinatorAddresses{}},
+		"wrong size":      {ours.PrivateKeySeed[1:], ours.Certificate, ours.CACertificates, nil, CoordinatorAddresses{}},
 	} {
-		_, err := ReadToken(encodeToken(t, w))
+		_, err := ParseToken(marshalToken(t, w))
 		wantError(t, err, want)
 	}
 	tampered := bytes.Replace(ours.Certificate, []byte("client"), []byte("worker"), 1)
 	if bytes.Equal(tampered, ours.Certificate) {
 		t.Fatal("the certificate does not name its role")
 	}
-	_, err := ReadToken(encodeToken(t, encodedToken{ours.Seed, tampered, ours.Authorities, nil, Addresses{}}))
+	_, err := ParseToken(marshalToken(t, encodedToken{ours.PrivateKeySeed, tampered, ours.CACertificates, nil, CoordinatorAddresses{}}))
 	wantError(t, err, "none of its CAs signed it")
 }
 
-func decodeToken(t *testing.T, text string) (w encodedToken) {
+func unmarshalToken(t *testing.T, text string) (w encodedToken) {
 	t.Helper()
 	der, err := base64.RawURLEncoding.DecodeString(strings.TrimPrefix(text, TokenPrefix))
 	if err == nil {
@@ -74,7 +74,7 @@ func decodeToken(t *testing.T, text string) (w encodedToken) {
 	return w
 }
 
-func encodeToken(t *testing.T, w encodedToken) string {
+func marshalToken(t *testing.T, w encodedToken) string {
 	t.Helper()
 	der, err := asn1.Marshal(w)
 	if err != nil {
@@ -83,7 +83,7 @@ func encodeToken(t *testing.T, w encodedToken) string {
 	return TokenPrefix + base64.RawURLEncoding.EncodeToString(der)
 }
 
-func TestNewTokenRejectsInvalidSpecs(t *testing.T) {
+func TestToken_RejectsInvalidSpec(t *testing.T) {
 	dir := newCA(t)
 	for want, c := range map[string]struct {
 		role  Role
@@ -95,24 +95,24 @@ func TestNewTokenRejectsInvalidSpecs(t *testing.T) {
 		"the group":           {Client, "", 0},
 		"but the limit is":    {Worker, "g", maxTokenBytes},
 	} {
-		_, err := NewToken(AuthorityIn(dir), TokenSpec{Name: "x", Roles: []Role{c.role}, Groups: []string{c.group}, GossipKeys: make([]byte, c.keys), Valid: time.Hour})
+		_, err := NewToken(CAFilesIn(dir), TokenSpec{Name: "x", Roles: []Role{c.role}, Groups: []string{c.group}, GossipKeys: make([]byte, c.keys), Validity: time.Hour})
 		wantError(t, err, want)
 	}
 }
 
 func FuzzReadToken(f *testing.F) {
 	dir := filepath.Join(f.TempDir(), "ca")
-	if err := MakeCA(dir, year); err != nil {
+	if err := CreateCA(dir, year); err != nil {
 		f.Fatal(err)
 	}
-	der, err := base64.RawURLEncoding.DecodeString(strings.TrimPrefix(token(f, dir, time.Hour), TokenPrefix))
+	der, err := base64.RawURLEncoding.DecodeString(strings.TrimPrefix(newClientToken(f, dir, time.Hour), TokenPrefix))
 	if err != nil {
 		f.Fatal(err)
 	}
 	f.Add(der)
 	f.Fuzz(func(t *testing.T, der []byte) {
-		read, err := ReadToken(TokenPrefix + base64.RawURLEncoding.EncodeToString(der))
-		if err == nil && (!read.signed(read.cert.Leaf) || len(read.authorities()) == 0) {
+		read, err := ParseToken(TokenPrefix + base64.RawURLEncoding.EncodeToString(der))
+		if err == nil && (!read.trustsIssuerOf(read.cert.Leaf) || len(read.caCertsPEM()) == 0) {
 			t.Errorf("ReadToken accepted the token %s, which none of its CAs signed", read.Name())
 		}
 	})

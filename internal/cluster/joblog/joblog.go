@@ -25,221 +25,221 @@ import (
 )
 
 const (
-	// maxWaiting is the size at which a job's buffer is flushed, in bytes.
-	maxWaiting = 256 << 10
-	// maxKept is the size at which a job's log on one worker is truncated, in bytes.
-	maxKept = 64 << 20
-	// The flush delay is the age of the job's log divided by ageShare, and at least soonest. The
+	// flushThresholdBytes is the size at which a job's buffer is flushed, in bytes.
+	flushThresholdBytes = 256 << 10
+	// maxJobLogBytes is the size at which a job's log on one worker is truncated, in bytes.
+	maxJobLogBytes = 64 << 20
+	// The flush delay is the age of the job's log divided by flushDelayAgeDivisor, and at least soonest. The
 	// delay grows so that long jobs write few objects.
-	soonest, ageShare = time.Second, 20
-	// maxWriting limits how many bytes are being written to the store at once. A log page that would exceed the
+	minFlushDelay, flushDelayAgeDivisor = time.Second, 20
+	// maxInFlightBytes limits how many bytes are being written to the store at once. A log page that would exceed the
 	// limit is dropped.
-	maxWriting = 16 << 20
-	// writeWithin is the timeout of one write, and closeWithin the timeout of Close.
-	writeWithin, closeWithin = 30 * time.Second, 2 * time.Second
+	maxInFlightBytes = 16 << 20
+	// writeTimeout is the timeout of one write, and closeTimeout the timeout of Close.
+	writeTimeout, closeTimeout = 30 * time.Second, 2 * time.Second
 )
 
-// lostNotice is the line that marks a gap in a job's log.
-const lostNotice = "millrace: log incomplete: some output on this worker was lost, because the store failed or was too slow\n"
+// lostOutputNotice is the line that marks a gap in a job's log.
+const lostOutputNotice = "millrace: log incomplete: some output on this worker was lost, because the store failed or was too slow\n"
 
 // Writer collects the logs of a worker's jobs. It is safe for concurrent use. A nil Writer discards
 // everything.
 type Writer struct {
-	worker string
-	store  store.Store
-	log    *slog.Logger
+	workerName string
+	store      store.Store
+	log        *slog.Logger
 
-	ctx  context.Context // the context of all writes to the store
-	stop context.CancelFunc
+	writeCtx     context.Context // the context of all writes to the store
+	cancelWrites context.CancelFunc
 
-	mu      sync.Mutex
-	jobs    map[uint64]*jobLog // nil after Close
-	bytes   int                // the number of bytes that are being written to the store
-	writing sync.WaitGroup
+	mu             sync.Mutex
+	logsByJobID    map[uint64]*jobLog // nil after Close
+	inFlightBytes  int                // the number of bytes that are being written to the store
+	inFlightWrites sync.WaitGroup
 }
 
 // jobLog is the log of one job.
 type jobLog struct {
-	job     uint64
-	lease   *workpb.LeaseProof // the job's latest lease, which authorizes the writes
-	began   time.Time
-	kept    int
-	waiting *pb.LogPage
-	text    strings.Builder // the text of the last entry in the waiting page
-	size    int
-	lost    *pb.LogEntry // a notice that text was lost, to put at the start of the next page
-	due     *time.Timer
-	writing sync.WaitGroup // the writes of this job's pages
+	jobID             uint64
+	latestLease       *workpb.LeaseProof // the job's latest lease, which authorizes the writes
+	startedAt         time.Time
+	totalBytes        int
+	bufferedPage      *pb.LogPage
+	lastEntryText     strings.Builder // the text of the last entry in the waiting page
+	bufferedBytes     int
+	pendingLossNotice *pb.LogEntry // a notice that text was lost, to put at the start of the next page
+	flushTimer        *time.Timer
+	inFlightWrites    sync.WaitGroup // the writes of this job's pages
 }
 
 // New returns a worker's Writer, which writes to a store.
-func New(worker string, in store.Store, log *slog.Logger) *Writer {
-	w := &Writer{worker: worker, store: in, log: log, jobs: make(map[uint64]*jobLog)}
-	w.ctx, w.stop = context.WithCancel(context.Background())
+func New(worker string, logStore store.Store, log *slog.Logger) *Writer {
+	w := &Writer{workerName: worker, store: logStore, log: log, logsByJobID: make(map[uint64]*jobLog)}
+	w.writeCtx, w.cancelWrites = context.WithCancel(context.Background())
 	return w
 }
 
 // Append logs text from a batch's program. The text must be whole lines.
 func (w *Writer) Append(lease *workpb.LeaseProof, stage string, batch uint64, attempt uint32, text []byte) {
 	if w != nil {
-		w.append(lease, &pb.LogEntry{Worker: w.worker, Stage: stage, Batch: batch, Attempt: attempt}, text)
+		w.appendEntry(lease, &pb.LogEntry{Worker: w.workerName, Stage: stage, Batch: batch, Attempt: attempt}, text)
 	}
 }
 
-// Relay logs an entry on behalf of another worker. It works only if the store accepts writes without a lease.
-func (w *Writer) Relay(job uint64, e *pb.LogEntry) {
-	w.append(&workpb.LeaseProof{Range: &pb.Range{Job: job}}, proto.CloneOf(e), []byte(e.GetText()))
+// AppendForwarded logs an entry on behalf of another worker. It works only if the store accepts writes without a lease.
+func (w *Writer) AppendForwarded(job uint64, e *pb.LogEntry) {
+	w.appendEntry(&workpb.LeaseProof{Range: &pb.Range{Job: job}}, proto.CloneOf(e), []byte(e.GetText()))
 }
 
-func (w *Writer) append(lease *workpb.LeaseProof, e *pb.LogEntry, text []byte) {
+func (w *Writer) appendEntry(lease *workpb.LeaseProof, e *pb.LogEntry, text []byte) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	job := lease.GetRange().GetJob()
-	c := w.jobs[job]
-	if w.jobs == nil {
+	l := w.logsByJobID[job]
+	if w.logsByJobID == nil {
 		return
 	}
-	if c == nil {
-		c = &jobLog{job: job, began: time.Now(), waiting: &pb.LogPage{}}
-		w.jobs[job] = c
+	if l == nil {
+		l = &jobLog{jobID: job, startedAt: time.Now(), bufferedPage: &pb.LogPage{}}
+		w.logsByJobID[job] = l
 	}
-	c.lease = lease
-	if c.kept > maxKept {
+	l.latestLease = lease
+	if l.totalBytes > maxJobLogBytes {
 		return
 	}
-	c.kept += len(text)
-	if c.kept > maxKept {
-		text = fmt.Appendf(nil, "millrace: log truncated: the job's programs wrote over %d MiB on this worker\n", maxKept>>20)
+	l.totalBytes += len(text)
+	if l.totalBytes > maxJobLogBytes {
+		text = fmt.Appendf(nil, "millrace: log truncated: the job's programs wrote over %d MiB on this worker\n", maxJobLogBytes>>20)
 	}
 	e.Time = timestamppb.Now()
-	c.add(e, text)
-	if c.size > maxWaiting {
-		w.write(c)
+	l.bufferText(e, text)
+	if l.bufferedBytes > flushThresholdBytes {
+		w.startFlush(l)
 	} else {
-		w.writeSoon(c)
+		w.scheduleFlush(l)
 	}
 }
 
-// writeSoon schedules a flush, unless one is scheduled. The caller holds mu.
-func (w *Writer) writeSoon(c *jobLog) {
-	if c.due == nil {
-		c.due = time.AfterFunc(max(soonest, time.Since(c.began)/ageShare), func() {
+// scheduleFlush schedules a flush, unless one is scheduled. The caller holds mu.
+func (w *Writer) scheduleFlush(l *jobLog) {
+	if l.flushTimer == nil {
+		l.flushTimer = time.AfterFunc(max(minFlushDelay, time.Since(l.startedAt)/flushDelayAgeDivisor), func() {
 			w.mu.Lock()
 			defer w.mu.Unlock()
-			w.write(c)
+			w.startFlush(l)
 		})
 	}
 }
 
-// add buffers text. It extends the last entry if that belongs to the same attempt.
-func (c *jobLog) add(e *pb.LogEntry, text []byte) {
-	if entries := c.waiting.GetEntries(); len(entries) > 0 && sameAttempt(entries[len(entries)-1], e) {
+// bufferText buffers text. It extends the last entry if that belongs to the same attempt.
+func (l *jobLog) bufferText(e *pb.LogEntry, text []byte) {
+	if entries := l.bufferedPage.GetEntries(); len(entries) > 0 && sameAttempt(entries[len(entries)-1], e) {
 		e = entries[len(entries)-1]
 	} else {
-		c.waiting.Entries = append(entries, e)
-		c.text.Reset()
+		l.bufferedPage.Entries = append(entries, e)
+		l.lastEntryText.Reset()
 	}
 	text = bytes.ToValidUTF8(text, []byte("\uFFFD"))
-	c.size += len(text)
-	c.text.Write(text)
-	e.Text = c.text.String()
+	l.bufferedBytes += len(text)
+	l.lastEntryText.Write(text)
+	e.Text = l.lastEntryText.String()
 }
 
 func sameAttempt(a, b *pb.LogEntry) bool {
 	return a.GetBatch() == b.GetBatch() && a.GetAttempt() == b.GetAttempt() && a.GetStage() == b.GetStage()
 }
 
-// End flushes the log of a job that has ended, and forgets the job. It returns a function that waits until each of
+// EndJob flushes the log of a job that has ended, and forgets the job. It returns a function that waits until each of
 // the job's pages is stored or lost.
-func (w *Writer) End(job uint64) (wait func()) {
+func (w *Writer) EndJob(job uint64) (wait func()) {
 	if w == nil {
 		return func() {}
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	c := w.jobs[job]
-	if c == nil {
+	l := w.logsByJobID[job]
+	if l == nil {
 		return func() {}
 	}
-	delete(w.jobs, job)
-	w.write(c)
-	return c.writing.Wait
+	delete(w.logsByJobID, job)
+	w.startFlush(l)
+	return l.inFlightWrites.Wait
 }
 
-// Close flushes all logs, and waits up to closeWithin for the writes. Later text is discarded.
+// Close flushes all logs, and waits up to closeTimeout for the writes. Later text is discarded.
 func (w *Writer) Close() {
 	if w == nil {
 		return
 	}
 	w.mu.Lock()
-	for job, c := range w.jobs {
-		delete(w.jobs, job) // remove the job first, so that w.lose doesn't schedule another flush
-		w.write(c)
+	for job, l := range w.logsByJobID {
+		delete(w.logsByJobID, job) // remove the job first, so that w.lose doesn't schedule another flush
+		w.startFlush(l)
 	}
-	w.jobs = nil
+	w.logsByJobID = nil
 	w.mu.Unlock()
-	defer time.AfterFunc(closeWithin, w.stop).Stop()
-	w.writing.Wait()
+	defer time.AfterFunc(closeTimeout, w.cancelWrites).Stop()
+	w.inFlightWrites.Wait()
 }
 
-// write flushes a job's buffer in the background, so that programs don't block. The caller holds
+// startFlush flushes a job's buffer in the background, so that programs don't block. The caller holds
 // mu.
-func (w *Writer) write(c *jobLog) {
-	if c.due != nil {
-		c.due.Stop()
-		c.due = nil
+func (w *Writer) startFlush(l *jobLog) {
+	if l.flushTimer != nil {
+		l.flushTimer.Stop()
+		l.flushTimer = nil
 	}
-	if c.lost != nil {
-		c.waiting.Entries = slices.Insert(c.waiting.Entries, 0, c.lost)
+	if l.pendingLossNotice != nil {
+		l.bufferedPage.Entries = slices.Insert(l.bufferedPage.Entries, 0, l.pendingLossNotice)
 	}
-	if len(c.waiting.Entries) == 0 {
+	if len(l.bufferedPage.Entries) == 0 {
 		return
 	}
-	page, err := proto.Marshal(c.waiting)
-	first := c.waiting.Entries[0]
-	hasText := c.size > 0
-	c.waiting = &pb.LogPage{}
-	c.size = 0
-	c.lost = nil
-	if err == nil && w.bytes+len(page) > maxWriting {
+	page, err := proto.Marshal(l.bufferedPage)
+	first := l.bufferedPage.Entries[0]
+	hasText := l.bufferedBytes > 0
+	l.bufferedPage = &pb.LogPage{}
+	l.bufferedBytes = 0
+	l.pendingLossNotice = nil
+	if err == nil && w.inFlightBytes+len(page) > maxInFlightBytes {
 		err = errors.New("the store is too slow")
 	}
 	if err != nil { // Marshal fails if a stage's name is not UTF-8
-		w.lose(c, first, hasText, err)
+		w.recordLostPage(l, first, hasText, err)
 		return
 	}
-	name := output.LogName(c.job, time.Now(), strings.ToLower(rand.Text()[:8]))
-	w.bytes += len(page)
-	ctx := remote.WithLease(w.ctx, c.lease)
-	c.writing.Add(1)
-	w.writing.Go(func() {
-		defer c.writing.Done()
-		ctx, cancel := context.WithTimeout(ctx, writeWithin)
+	name := output.LogName(l.jobID, time.Now(), strings.ToLower(rand.Text()[:8]))
+	w.inFlightBytes += len(page)
+	ctx := remote.WithLease(w.writeCtx, l.latestLease)
+	l.inFlightWrites.Add(1)
+	w.inFlightWrites.Go(func() {
+		defer l.inFlightWrites.Done()
+		ctx, cancel := context.WithTimeout(ctx, writeTimeout)
 		defer cancel()
 		err := w.store.Create(ctx, name, bytes.NewReader(output.Single(page)))
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		w.bytes -= len(page)
+		w.inFlightBytes -= len(page)
 		if err != nil {
-			w.lose(c, first, hasText, err)
+			w.recordLostPage(l, first, hasText, err)
 		}
 	})
 }
 
-// lose handles a log page that could not be stored, by logging a notice about the gap in its place. The notice has
+// recordLostPage handles a log page that could not be stored, by logging a notice about the gap in its place. The notice has
 // the time and the batch of the page's first entry. Writing the notice is retried until the job ends, and once
 // more after that. If hasText is false, the lost page held only an earlier notice. The caller holds mu.
-func (w *Writer) lose(c *jobLog, first *pb.LogEntry, hasText bool, err error) {
+func (w *Writer) recordLostPage(l *jobLog, first *pb.LogEntry, hasText bool, err error) {
 	if hasText {
-		w.log.Warn("part of a job's log is lost", "job", c.job, "error", err)
+		w.log.Warn("part of a job's log is lost", "job", l.jobID, "error", err)
 	}
-	if c.lost == nil {
-		c.lost = first
-		first.Text = lostNotice
+	if l.pendingLossNotice == nil {
+		l.pendingLossNotice = first
+		first.Text = lostOutputNotice
 	}
-	if w.jobs[c.job] == c {
-		w.writeSoon(c)
+	if w.logsByJobID[l.jobID] == l {
+		w.scheduleFlush(l)
 	} else if hasText {
-		w.write(c)
+		w.startFlush(l)
 	}
 }

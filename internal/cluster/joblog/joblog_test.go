@@ -20,8 +20,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// said returns the text of a job's log in a store, and the number of objects that hold it.
-func said(t *testing.T, in store.Store, job uint64) (text string, objects int) {
+// readJobLog returns the text of a job's log in a store, and the number of objects that hold it.
+func readJobLog(t *testing.T, in store.Store, job uint64) (text string, objects int) {
 	t.Helper()
 	var all strings.Builder
 	for object, err := range in.List(t.Context(), output.LogPrefix(job), "") {
@@ -45,105 +45,107 @@ func said(t *testing.T, in store.Store, job uint64) (text string, objects int) {
 }
 
 // All output of programs reaches the store promptly, and is combined into a small number of objects.
-func TestWhatProgramsSay(t *testing.T) {
+func TestWriter_FlushesPromptlyIntoFewObjects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		in := store.NewMemory()
 		b := New("w1", in, slog.New(slog.DiscardHandler))
-		b.Append(leaseOf(1), "1", 7, 1, []byte("one\n"))
-		b.Append(leaseOf(1), "1", 7, 1, []byte("two\n"))
-		b.Append(leaseOf(1), "1", 8, 2, []byte("three\xff\n"))
-		b.Append(leaseOf(2), "1", 1, 1, []byte("other\n"))
-		<-time.After(soonest + 1)
+		b.Append(leaseForJob(1), "1", 7, 1, []byte("one\n"))
+		b.Append(leaseForJob(1), "1", 7, 1, []byte("two\n"))
+		b.Append(leaseForJob(1), "1", 8, 2, []byte("three\xff\n"))
+		b.Append(leaseForJob(2), "1", 1, 1, []byte("other\n"))
+		<-time.After(minFlushDelay + 1)
 		synctest.Wait()
-		if text, _ := said(t, in, 1); text != "w1 1/7#1: one\ntwo\nw1 1/8#2: three\uFFFD\n" {
+		if text, _ := readJobLog(t, in, 1); text != "w1 1/7#1: one\ntwo\nw1 1/8#2: three\uFFFD\n" {
 			t.Errorf("it has %q", text)
 		}
 		const hour = 3600
 		for range hour {
-			b.Append(leaseOf(1), "1", 9, 1, []byte("again\n"))
+			b.Append(leaseForJob(1), "1", 9, 1, []byte("again\n"))
 			<-time.After(time.Second)
 		}
-		b.End(1)
+		b.EndJob(1)
 		b.Close()
-		text, objects := said(t, in, 1)
+		text, objects := readJobLog(t, in, 1)
 		if n := strings.Count(text, "again\n"); n != hour || objects > 200 {
 			t.Errorf("of %d lines there are %d, in %d objects", hour, n, objects)
 		}
-		if text, _ := said(t, in, 2); !strings.HasSuffix(text, "other\n") {
+		if text, _ := readJobLog(t, in, 2); !strings.HasSuffix(text, "other\n") {
 			t.Errorf("job 2 has %q", text)
 		}
-		b.Append(leaseOf(1), "1", 9, 1, []byte("too late\n"))
+		b.Append(leaseForJob(1), "1", 9, 1, []byte("too late\n"))
 	})
 }
 
 // Endless output is truncated, and the log says so.
-func TestWhoSpeaksTooMuch(t *testing.T) {
+func TestWriter_TruncatesOversizedLog(t *testing.T) {
 	in := store.NewMemory()
 	b := New("w1", in, slog.New(slog.DiscardHandler))
 	line := []byte(strings.Repeat("x", 1<<20-1) + "\n")
 	for range 80 {
-		b.Append(leaseOf(1), "1", 1, 1, line)
+		b.Append(leaseForJob(1), "1", 1, 1, line)
 	}
 	b.Close()
-	if text, _ := said(t, in, 1); len(text) > maxKept+maxWaiting || !strings.Contains(text, "log truncated") {
+	if text, _ := readJobLog(t, in, 1); len(text) > maxJobLogBytes+flushThresholdBytes || !strings.Contains(text, "log truncated") {
 		t.Errorf("%d bytes are kept, which end in %q", len(text), text[len(text)-100:])
 	}
 }
 
-func leaseOf(job uint64) *workpb.LeaseProof { return &workpb.LeaseProof{Range: &pb.Range{Job: job}} }
+func leaseForJob(job uint64) *workpb.LeaseProof {
+	return &workpb.LeaseProof{Range: &pb.Range{Job: job}}
+}
 
 // A store outage leaves exactly one notice in the log, even if the program writes nothing afterwards.
-func TestLostOutputLeavesANotice(t *testing.T) {
+func TestWriter_StoreOutageLeavesOneLossNotice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		in := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{})
 		b := New("w1", in, slog.New(slog.DiscardHandler))
 		defer b.Close()
-		b.Append(leaseOf(1), "1", 1, 1, []byte("before\n"))
+		b.Append(leaseForJob(1), "1", 1, 1, []byte("before\n"))
 		<-time.After(10 * time.Second)
 		in.Set(storetest.Odds{Fail: 1})
 		for batch := range uint64(4) {
-			b.Append(leaseOf(1), "1", 2+batch, 1, []byte("lost\n"))
+			b.Append(leaseForJob(1), "1", 2+batch, 1, []byte("lost\n"))
 			<-time.After(5 * time.Second)
 		}
 		in.Set(storetest.Odds{})
 		<-time.After(10 * time.Second)
-		want := "w1 1/1#1: before\nw1 1/2#1: " + lostNotice
-		if text, _ := said(t, in, 1); text != want {
+		want := "w1 1/1#1: before\nw1 1/2#1: " + lostOutputNotice
+		if text, _ := readJobLog(t, in, 1); text != want {
 			t.Errorf("after the outage: got %q, want %q", text, want)
 		}
-		b.Append(leaseOf(1), "1", 6, 1, []byte("after\n"))
-		wait := b.End(1)
+		b.Append(leaseForJob(1), "1", 6, 1, []byte("after\n"))
+		wait := b.EndJob(1)
 		wait()
-		if text, _ := said(t, in, 1); text != want+"w1 1/6#1: after\n" {
+		if text, _ := readJobLog(t, in, 1); text != want+"w1 1/6#1: after\n" {
 			t.Errorf("at the end: got %q, want one more line", text)
 		}
 	})
 }
 
-// failing is a store that fails a given number of writes.
-type failing struct {
+// failingStore is a store that fails a given number of writes.
+type failingStore struct {
 	store.Store
-	left atomic.Int64
+	failuresLeft atomic.Int64
 }
 
-func (f *failing) Create(ctx context.Context, name string, content io.Reader) error {
-	if f.left.Add(-1) >= 0 {
+func (f *failingStore) Create(ctx context.Context, name string, content io.Reader) error {
+	if f.failuresLeft.Add(-1) >= 0 {
 		return storetest.ErrFault
 	}
 	return f.Store.Create(ctx, name, content)
 }
 
-func TestTheNoticeOfAnEndedJobIsTriedOnce(t *testing.T) {
-	for failures, want := range map[int64]string{1: "w1 1/1#1: " + lostNotice, 2: ""} {
+func TestWriter_TriesLossNoticeOnceAfterJobEnds(t *testing.T) {
+	for failures, want := range map[int64]string{1: "w1 1/1#1: " + lostOutputNotice, 2: ""} {
 		synctest.Test(t, func(t *testing.T) {
-			in := &failing{Store: store.NewMemory()}
-			in.left.Store(failures)
+			in := &failingStore{Store: store.NewMemory()}
+			in.failuresLeft.Store(failures)
 			b := New("w1", in, slog.New(slog.DiscardHandler))
 			defer b.Close()
-			b.Append(leaseOf(1), "1", 1, 1, []byte("lost\n"))
-			b.End(1)
+			b.Append(leaseForJob(1), "1", 1, 1, []byte("lost\n"))
+			b.EndJob(1)
 			<-time.After(time.Hour)
-			if text, _ := said(t, in, 1); text != want {
+			if text, _ := readJobLog(t, in, 1); text != want {
 				t.Errorf("after %d failures: got %q, want %q", failures, text, want)
 			}
 		})

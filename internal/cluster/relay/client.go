@@ -12,23 +12,23 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// linger is how long a closed connection may take to deliver its last bytes.
-const linger = 10 * time.Second
+// closeGracePeriod is how long a closed connection may take to deliver its last bytes.
+const closeGracePeriod = 10 * time.Second
 
 // Connect returns a relayed connection between a stream's driver and one of its executors. The lease says which of
 // the two the caller is, and Connect waits for the other side. The context limits only that wait. Closing the
 // connection unblocks its Read and Write, and the other side still gets the bytes that were written.
 func Connect(ctx context.Context, coordinator grpc.ClientConnInterface, lease *workpb.LeaseProof) (io.ReadWriteCloser, error) {
-	calling, cancel := context.WithCancel(context.WithoutCancel(ctx))
-	keep := context.AfterFunc(ctx, cancel)
-	stream, err := workpb.NewRelayServiceClient(coordinator).Relay(calling)
+	callCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	detachFromCtx := context.AfterFunc(ctx, cancel)
+	stream, err := workpb.NewRelayServiceClient(coordinator).Relay(callCtx)
 	if err == nil {
 		// If Send returns EOF, the call has failed, and Recv returns the reason.
 		if err = stream.Send(&workpb.RelayRequest{Proof: lease}); err == nil || errors.Is(err, io.EOF) {
 			_, err = stream.Recv()
 		}
 	}
-	if !keep() {
+	if !detachFromCtx() {
 		err = context.Cause(ctx)
 	}
 	if err != nil {
@@ -38,28 +38,28 @@ func Connect(ctx context.Context, coordinator grpc.ClientConnInterface, lease *w
 	in, received := io.Pipe()
 	unsent, out := io.Pipe()
 	go func() {
-		received.CloseWithError(download(stream, received))
+		received.CloseWithError(copyFromStream(stream, received))
 		cancel()
 	}()
-	go func() { unsent.CloseWithError(upload(stream, unsent)) }()
-	return &conn{in, out, cancel}, nil
+	go func() { unsent.CloseWithError(copyToStream(stream, unsent)) }()
+	return &relayedConn{in, out, cancel}, nil
 }
 
-// conn is a Relay call that the server has paired with another worker's call.
-type conn struct {
+// relayedConn is a Relay call that the server has paired with another worker's call.
+type relayedConn struct {
 	*io.PipeReader
 	*io.PipeWriter
-	cancel context.CancelFunc // ends the call
+	cancelCall context.CancelFunc // ends the call
 }
 
 // Close closes both directions.
-func (c *conn) Close() error {
-	time.AfterFunc(linger, c.cancel)
+func (c *relayedConn) Close() error {
+	time.AfterFunc(closeGracePeriod, c.cancelCall)
 	return errors.Join(c.PipeReader.Close(), c.PipeWriter.Close())
 }
 
-// download copies the bytes from the other worker until the call ends.
-func download(from workpb.RelayService_RelayClient, to io.Writer) error {
+// copyFromStream copies the bytes from the other worker until the call ends.
+func copyFromStream(from workpb.RelayService_RelayClient, to io.Writer) error {
 	for {
 		response, err := from.Recv()
 		if err != nil {
@@ -71,9 +71,9 @@ func download(from workpb.RelayService_RelayClient, to io.Writer) error {
 	}
 }
 
-// upload sends bytes until the connection is closed.
-func upload(to workpb.RelayService_RelayClient, from io.Reader) error {
-	buffer := make([]byte, maxData)
+// copyToStream sends bytes until the connection is closed.
+func copyToStream(to workpb.RelayService_RelayClient, from io.Reader) error {
+	buffer := make([]byte, maxMessageDataBytes)
 	for {
 		n, err := from.Read(buffer)
 		if err != nil {
@@ -81,7 +81,7 @@ func upload(to workpb.RelayService_RelayClient, from io.Reader) error {
 		}
 		// Drop the error from Send, because the connection's Read reports why the call failed.
 		if to.Send(&workpb.RelayRequest{Data: bytes.Clone(buffer[:n])}) != nil {
-			return errLost
+			return errPeerLost
 		}
 	}
 }

@@ -15,132 +15,132 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// maxData limits the data in one message, in bytes.
-const maxData = 32 << 10
+// maxMessageDataBytes limits the data in one message, in bytes.
+const maxMessageDataBytes = 32 << 10
 
-// CallBytes is the memory that the server needs for one call, in addition to gRPC's flow control window. It covers
+// MemoryBytesPerCall is the memory that the server needs for one call, in addition to gRPC's flow control window. It covers
 // a message that was received, a message that is being sent, and gRPC's write buffer.
-const CallBytes = 4 * maxData
+const MemoryBytesPerCall = 4 * maxMessageDataBytes
 
 var (
-	errReplaced = rpc.Errorf(api.Unavailable, "the stream has another driver")
-	errLost     = rpc.Errorf(api.Unavailable, "the other worker is gone")
+	errDriverReplaced = rpc.Errorf(api.Unavailable, "the stream has another driver")
+	errPeerLost       = rpc.Errorf(api.Unavailable, "the other worker is gone")
 )
 
-// Pairs pairs the calls of drivers and executors. The zero value is ready, and safe for concurrent use.
-type Pairs struct {
-	mu   sync.Mutex
-	jobs map[uint64]*job // the jobs that have calls
+// Server pairs the calls of drivers and executors. The zero value is ready, and safe for concurrent use.
+type Server struct {
+	mu           sync.Mutex
+	callsByJobID map[uint64]*jobCalls // the jobs that have calls
 }
 
-// job has the calls of one job. Pairs.mu guards it.
-type job struct {
-	calls     map[*call]bool
-	accepting *call      // the driver's call that waits for an executor; may be nil
-	executors chan *call // unbuffered, so it never holds a call that has ended
+// jobCalls has the calls of one job. Pairs.mu guards it.
+type jobCalls struct {
+	openCalls        map[*relayCall]bool
+	waitingDriver    *relayCall      // the driver's call that waits for an executor; may be nil
+	waitingExecutors chan *relayCall // unbuffered, so it never holds a call that has ended
 }
 
-// call is one end of a connection.
-type call struct {
-	driver  string // the worker's name if the caller is a driver; empty for an executor
-	ctx     context.Context
-	end     context.CancelCauseFunc
-	partner chan *call  // on an executor's call, receives the driver's call when the two are paired
-	data    chan []byte // the data that this call's worker sends; closed after its last message
+// relayCall is one end of a connection.
+type relayCall struct {
+	driverWorkerName string // the worker's name if the caller is a driver; empty for an executor
+	ctx              context.Context
+	cancel           context.CancelCauseFunc
+	pairedDriver     chan *relayCall // on an executor's call, receives the driver's call when the two are paired
+	receivedData     chan []byte     // the data that this call's worker sends; closed after its last message
 }
 
 // Serve pairs a call with a call from the other side, and copies bytes until either call or ctx ends. The caller
 // must already have read and checked the proof. The gRPC handler must return as soon as Serve returns.
-func (p *Pairs) Serve(ctx context.Context, proof *workpb.LeaseProof, stream workpb.RelayService_RelayServer) error {
-	c := &call{partner: make(chan *call, 1), data: make(chan []byte)}
-	c.ctx, c.end = context.WithCancelCause(ctx)
-	defer c.end(nil)
+func (s *Server) Serve(ctx context.Context, proof *workpb.LeaseProof, stream workpb.RelayService_RelayServer) error {
+	c := &relayCall{pairedDriver: make(chan *relayCall, 1), receivedData: make(chan []byte)}
+	c.ctx, c.cancel = context.WithCancelCause(ctx)
+	defer c.cancel(nil)
 	if proof.GetKind() != pb.LeaseKind_LEASE_KIND_EXECUTE {
-		c.driver = proof.GetWorker()
+		c.driverWorkerName = proof.GetWorker()
 	}
-	number := proof.GetRange().GetJob()
-	j := p.add(number, c)
-	defer p.remove(number, c)
-	partner := p.pair(j, c)
-	if partner == nil {
+	jobID := proof.GetRange().GetJob()
+	j := s.registerCall(jobID, c)
+	defer s.unregisterCall(jobID, c)
+	peer := s.pairCall(j, c)
+	if peer == nil {
 		return context.Cause(c.ctx)
 	}
 	// Both goroutines may block if the worker is frozen. They are unblocked when the gRPC handler returns.
 	sent := make(chan error, 1)
-	go func() { sent <- c.send(stream, partner.data) }()
-	go c.receive(stream)
+	go func() { sent <- c.sendToWorker(stream, peer.receivedData) }()
+	go c.receiveFromWorker(stream)
 	select {
 	case err := <-sent:
 		return err
 	case <-c.ctx.Done():
 		return context.Cause(c.ctx)
-	case <-partner.ctx.Done():
-		return errLost
+	case <-peer.ctx.Done():
+		return errPeerLost
 	}
 }
 
-// add registers a call. A new call from a driver replaces any driver's call that still waits for an executor. If
+// registerCall registers a call. A new call from a driver replaces any driver's call that still waits for an executor. If
 // the driver has moved to another worker, add also ends the old driver's connections, so that the executors
 // reconnect.
-func (p *Pairs) add(number uint64, c *call) *job {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.jobs == nil {
-		p.jobs = map[uint64]*job{}
+func (s *Server) registerCall(jobID uint64, c *relayCall) *jobCalls {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.callsByJobID == nil {
+		s.callsByJobID = map[uint64]*jobCalls{}
 	}
-	j := p.jobs[number]
+	j := s.callsByJobID[jobID]
 	if j == nil {
-		j = &job{calls: map[*call]bool{}, executors: make(chan *call)}
-		p.jobs[number] = j
+		j = &jobCalls{openCalls: map[*relayCall]bool{}, waitingExecutors: make(chan *relayCall)}
+		s.callsByJobID[jobID] = j
 	}
-	if c.driver != "" {
-		for other := range j.calls {
-			if moved := other.driver != "" && other.driver != c.driver; moved || other == j.accepting {
-				other.end(errReplaced)
+	if c.driverWorkerName != "" {
+		for other := range j.openCalls {
+			if moved := other.driverWorkerName != "" && other.driverWorkerName != c.driverWorkerName; moved || other == j.waitingDriver {
+				other.cancel(errDriverReplaced)
 			}
 		}
-		j.accepting = c
+		j.waitingDriver = c
 	}
-	j.calls[c] = true
+	j.openCalls[c] = true
 	return j
 }
 
-func (p *Pairs) remove(number uint64, c *call) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	j := p.jobs[number]
-	delete(j.calls, c)
-	if len(j.calls) == 0 {
-		delete(p.jobs, number)
+func (s *Server) unregisterCall(jobID uint64, c *relayCall) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	j := s.callsByJobID[jobID]
+	delete(j.openCalls, c)
+	if len(j.openCalls) == 0 {
+		delete(s.callsByJobID, jobID)
 	}
 }
 
-// pair waits for a call's partner. It returns nil if the call ends first.
-func (p *Pairs) pair(j *job, c *call) *call {
-	if c.driver == "" {
+// pairCall waits for a call's partner. It returns nil if the call ends first.
+func (s *Server) pairCall(j *jobCalls, c *relayCall) *relayCall {
+	if c.driverWorkerName == "" {
 		select {
-		case j.executors <- c:
-			return <-c.partner
+		case j.waitingExecutors <- c:
+			return <-c.pairedDriver
 		case <-c.ctx.Done():
 			return nil
 		}
 	}
-	var executor *call
+	var executor *relayCall
 	select {
-	case executor = <-j.executors:
-		executor.partner <- c
+	case executor = <-j.waitingExecutors:
+		executor.pairedDriver <- c
 	case <-c.ctx.Done():
 	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if j.accepting == c {
-		j.accepting = nil
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if j.waitingDriver == c {
+		j.waitingDriver = nil
 	}
 	return executor
 }
 
-// send tells the worker that it has a partner, and then sends all of the partner's data.
-func (c *call) send(to workpb.RelayService_RelayServer, from <-chan []byte) error {
+// sendToWorker tells the worker that it has a partner, and then sends all of the partner's data.
+func (c *relayCall) sendToWorker(to workpb.RelayService_RelayServer, from <-chan []byte) error {
 	var data []byte
 	for open := true; open; {
 		if err := to.Send(&workpb.RelayResponse{Data: data}); err != nil {
@@ -155,23 +155,23 @@ func (c *call) send(to workpb.RelayService_RelayServer, from <-chan []byte) erro
 	return nil
 }
 
-// receive passes the worker's messages to the partner, one at a time.
-func (c *call) receive(from workpb.RelayService_RelayServer) {
+// receiveFromWorker passes the worker's messages to the partner, one at a time.
+func (c *relayCall) receiveFromWorker(from workpb.RelayService_RelayServer) {
 	for {
 		request, err := from.Recv()
 		switch size := len(request.GetData()); {
 		case errors.Is(err, io.EOF):
-			close(c.data)
+			close(c.receivedData)
 			return
 		case err != nil:
-			c.end(err)
+			c.cancel(err)
 			return
-		case size > maxData:
-			c.end(rpc.Errorf(api.Invalid, "a relayed message has %d bytes, and at most %d are allowed", size, maxData))
+		case size > maxMessageDataBytes:
+			c.cancel(rpc.Errorf(api.Invalid, "a relayed message has %d bytes, and at most %d are allowed", size, maxMessageDataBytes))
 			return
 		}
 		select {
-		case c.data <- request.GetData():
+		case c.receivedData <- request.GetData():
 		case <-c.ctx.Done():
 			return
 		}

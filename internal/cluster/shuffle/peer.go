@@ -21,106 +21,106 @@ import (
 )
 
 const (
-	// connectWithin is the timeout for connecting. It limits how long a firewall that drops packets can delay a
+	// connectTimeout is the timeout for connecting. It limits how long a firewall that drops packets can delay a
 	// job.
-	connectWithin = 5 * time.Second
-	// A shuffle server gets a ping if no byte has arrived from it for pingAfter. If nothing arrives for another
-	// pingAnswer, the shuffle server counts as frozen.
-	pingAfter, pingAnswer = 10 * time.Second, 10 * time.Second
+	connectTimeout = 5 * time.Second
+	// A shuffle server gets a ping if no byte has arrived from it for keepaliveInterval. If nothing arrives for another
+	// keepaliveTimeout, the shuffle server counts as frozen.
+	keepaliveInterval, keepaliveTimeout = 10 * time.Second, 10 * time.Second
 )
 
-// reconnect replaces gRPC's default backoff, which grows to two minutes. The first retry is quick, because a partner
+// reconnectBackoff replaces gRPC's default backoff, which grows to two minutes. The first retry is quick, because a partner
 // may open its port a moment after the producer has received its lease.
-var reconnect = backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: connectWithin}
+var reconnectBackoff = backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: connectTimeout}
 
-// peer is a job's connection to another shuffle server.
-type peer struct {
-	conn    *grpc.ClientConn // nil if this worker has no way to connect to the other shuffle server
-	isLocal bool
-	facts   uint64      // the required facts of the lease that opened the connection; later stages require more
-	failed  atomic.Bool // the shuffle server is unreachable, so the stage's later calls don't wait for it
+// peerConn is a job's connection to another shuffle server.
+type peerConn struct {
+	conn               *grpc.ClientConn // nil if this worker has no way to connect to the other shuffle server
+	isLoopback         bool
+	leaseRequiredFacts uint64      // the required facts of the lease that opened the connection; later stages require more
+	hasFailed          atomic.Bool // the shuffle server is unreachable, so the stage's later calls don't wait for it
 }
 
 // peerKey identifies one of a job's connections.
 type peerKey struct {
 	address     string
 	incarnation uint64
-	// Copies have their own connection. Otherwise they could take all of its streams (see maxStreams), while the
+	// Copies have their own connection. Otherwise they could take all of its streams (see maxStreamsPerConn), while the
 	// attempts that write them wait to read.
 	sendsCopies bool
 }
 
-func readKey(from *workpb.ShuffleServer) peerKey {
+func peerKeyForReads(from *workpb.ShuffleServer) peerKey {
 	return peerKey{address: from.GetAddress(), incarnation: from.GetIncarnation()}
 }
 
-// peer returns a job's connection to an address. A new connection starts to connect at once. A later stage
+// getOrDialPeer returns a job's connection to an address. A new connection starts to connect at once. A later stage
 // replaces a broken connection, because the job may have started again, with a new shuffle server at that address.
-func (s *Server) peer(job uint64, key peerKey, facts uint64) *peer {
+func (s *Server) getOrDialPeer(jobID uint64, key peerKey, requiredFacts uint64) *peerConn {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	peers := s.job(job).peers
+	peers := s.getOrCreateJob(jobID).peers
 	if old := peers[key]; old != nil {
-		if facts <= old.facts || !old.broken() {
+		if requiredFacts <= old.leaseRequiredFacts || !old.isBroken() {
 			return old
 		}
 		old.close()
 	}
-	p := &peer{isLocal: identity.IsLocal(key.address), facts: facts}
+	p := &peerConn{isLoopback: identity.IsLoopbackAddress(key.address), leaseRequiredFacts: requiredFacts}
 	peers[key] = p
-	if s.config.Client != nil {
+	if s.config.ClientCredentials != nil {
 		// The error is ignored: p.conn then stays nil, which marks the peer as failed below.
-		p.conn, _ = grpc.NewClient("passthrough:///"+key.address, grpc.WithTransportCredentials(s.config.Client),
+		p.conn, _ = grpc.NewClient("passthrough:///"+key.address, grpc.WithTransportCredentials(s.config.ClientCredentials),
 			grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
-			grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: connectWithin}),
-			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: pingAnswer}))
+			grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnectBackoff, MinConnectTimeout: connectTimeout}),
+			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveInterval, Timeout: keepaliveTimeout}))
 	}
-	p.failed.Store(p.conn == nil)
+	p.hasFailed.Store(p.conn == nil)
 	if p.conn != nil {
 		p.conn.Connect()
 	}
 	return p
 }
 
-func (p *peer) close() {
+func (p *peerConn) close() {
 	if p.conn != nil {
 		p.conn.Close()
 	}
 }
 
-// unreachable reports whether the shuffle server can't be reached. If a connection attempt is in progress, it waits for
+// probeUnreachable reports whether the shuffle server can't be reached. If a connection attempt is in progress, it waits for
 // the result.
-func (p *peer) unreachable(ctx context.Context) bool {
-	if !p.failed.Load() {
+func (p *peerConn) probeUnreachable(ctx context.Context) bool {
+	if !p.hasFailed.Load() {
 		p.conn.WaitForStateChange(ctx, connectivity.Connecting)
 	}
-	return p.broken()
+	return p.isBroken()
 }
 
-// broken reports whether a read or the latest connection attempt has failed.
-func (p *peer) broken() bool {
-	return p.failed.Load() || p.conn.GetState() == connectivity.TransientFailure
+// isBroken reports whether a read or the latest connection attempt has failed.
+func (p *peerConn) isBroken() bool {
+	return p.hasFailed.Load() || p.conn.GetState() == connectivity.TransientFailure
 }
 
 // hasFailedToConnect reports whether a call has failed, and the latest connection attempt has failed too.
-func (p *peer) hasFailedToConnect() bool {
-	return p.conn != nil && p.failed.Load() && p.conn.GetState() == connectivity.TransientFailure
+func (p *peerConn) hasFailedToConnect() bool {
+	return p.conn != nil && p.hasFailed.Load() && p.conn.GetState() == connectivity.TransientFailure
 }
 
 var errNoConnection = errors.New("the worker's port can't be reached")
 
 // awaitConnection waits until the connection is ready, or marks the peer as failed.
-func (p *peer) awaitConnection(ctx context.Context) error {
+func (p *peerConn) awaitConnection(ctx context.Context) error {
 	if p.conn == nil {
 		return errNoConnection
 	}
-	limited, cancel := context.WithTimeout(ctx, connectWithin)
+	limited, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	for state := p.conn.GetState(); state != connectivity.Ready; state = p.conn.GetState() {
 		if state == connectivity.Shutdown { // a later stage has replaced the connection
-			return errFailedBefore
+			return errPeerFailedEarlier
 		}
-		if p.failed.Load() {
+		if p.hasFailed.Load() {
 			return errNoConnection
 		}
 		p.conn.Connect()
@@ -129,7 +129,7 @@ func (p *peer) awaitConnection(ctx context.Context) error {
 			return err
 		}
 		if !hasChanged {
-			p.failed.Store(true)
+			p.hasFailed.Store(true)
 			return errNoConnection
 		}
 	}
@@ -137,69 +137,69 @@ func (p *peer) awaitConnection(ctx context.Context) error {
 }
 
 // isConnectionError reports whether an error comes from the connection, rather than from the worker at its other end.
-func (p *peer) isConnectionError(err error) bool {
+func (p *peerConn) isConnectionError(err error) bool {
 	return errors.Is(err, errNoConnection) || status.Code(err) == codes.Unavailable && p.conn.GetState() != connectivity.Ready
 }
 
-var errFailedBefore = errors.New("an earlier call has failed")
+var errPeerFailedEarlier = errors.New("an earlier call has failed")
 
-// open reads a range of an output, like store.Store's Read. It doesn't retry.
-func (p *peer) open(ctx context.Context, object string, offset, length int64) (io.ReadCloser, error) {
-	if p.failed.Load() {
-		return nil, errFailedBefore
+// openRange reads a range of an output, like store.Store's Read. It doesn't retry.
+func (p *peerConn) openRange(ctx context.Context, object string, offset, length int64) (io.ReadCloser, error) {
+	if p.hasFailed.Load() {
+		return nil, errPeerFailedEarlier
 	}
 	request := &workpb.ReadObjectRequest{Name: object, Offset: offset, Lease: remote.LeaseOf(ctx)}
 	if length >= 0 {
 		request.Length = &length
 	}
-	if p.isLocal {
+	if p.isLoopback {
 		// Use a throwaway meter, so that a read from the same machine isn't counted as waiting for the network.
 		ctx = linkwait.With(ctx, new(linkwait.Meter))
 	}
-	d := &download{peer: p}
+	d := &objectDownload{peer: p}
 	d.ctx, d.cancel = context.WithCancel(ctx)
 	defer linkwait.On(ctx, linkwait.Worker)()
 	var err error
 	d.stream, err = workpb.NewStoreServiceClient(p.conn).ReadObject(d.ctx, request)
 	if err != nil {
 		defer d.Close()
-		return nil, d.check(err)
+		return nil, d.recordError(err)
 	}
 	return linkwait.Reader(ctx, linkwait.Worker, d), nil
 }
 
-// download is an open call of ReadObject.
-type download struct {
-	peer   *peer
-	ctx    context.Context
-	cancel context.CancelFunc
-	stream grpc.ServerStreamingClient[workpb.ReadObjectResponse]
-	rest   []byte
+// objectDownload is an open call of ReadObject.
+type objectDownload struct {
+	peer       *peerConn
+	ctx        context.Context
+	cancel     context.CancelFunc
+	stream     grpc.ServerStreamingClient[workpb.ReadObjectResponse]
+	unreadData []byte
 }
 
-func (d *download) Read(into []byte) (int, error) {
-	for len(d.rest) == 0 {
+func (d *objectDownload) Read(into []byte) (int, error) {
+	for len(d.unreadData) == 0 {
 		chunk, err := d.stream.Recv()
 		if err != nil {
-			return 0, d.check(err)
+			return 0, d.recordError(err)
 		}
-		d.rest = chunk.GetData()
+		d.unreadData = chunk.GetData()
 	}
-	n := copy(into, d.rest)
-	d.rest = d.rest[n:]
+	n := copy(into, d.unreadData)
+	d.unreadData = d.unreadData[n:]
 	return n, nil
 }
 
-// check marks the shuffle server as failed if err shows that it is unreachable, so that later reads don't wait for it
+// recordError marks the shuffle server as failed if err shows that it is unreachable, so that later reads don't wait for it
 // again. It returns err.
-func (d *download) check(err error) error {
+func (d *objectDownload) recordError(err error) error {
 	if status.Code(err) == codes.Unavailable && d.ctx.Err() == nil {
-		d.peer.failed.Store(true)
+		d.peer.hasFailed.Store(true)
 	}
 	return err
 }
 
-func (d *download) Close() error {
+func (d *objectDownload) Close() error {
 	d.cancel()
 	return nil
 }

@@ -12,17 +12,17 @@ import (
 // reservedPort is a port whose number is known before it opens. The worker announces it when it attaches, so that
 // even the first lease of a job can name the partner's address.
 type reservedPort struct {
-	local, advertised string // as IP:PORT; empty if the worker has no port
-	// socket is bound to the port, but doesn't listen. It keeps the kernel from assigning the number to another
+	listenAddress, advertisedAddress string // as IP:PORT; empty if the worker has no port
+	// placeholderSocket is bound to the port, but doesn't listen. It keeps the kernel from assigning the number to another
 	// socket. It is nil if the user has chosen the number.
-	socket *os.File
+	placeholderSocket *os.File
 }
 
-func reservePort(n Network) (reservedPort, error) {
-	if n.Listen == "" {
+func reservePort(n NetworkConfig) (reservedPort, error) {
+	if n.ListenAddress == "" {
 		return reservedPort{}, nil
 	}
-	local, err := net.ResolveTCPAddr("tcp", n.Listen)
+	local, err := net.ResolveTCPAddr("tcp", n.ListenAddress)
 	if err != nil {
 		return reservedPort{}, err
 	}
@@ -38,7 +38,7 @@ func reservePort(n Network) (reservedPort, error) {
 			socket.Close()
 		}
 	}
-	return reservedPort{local.String(), netip.AddrPortFrom(cmp.Or(n.Advertise, host), uint16(local.Port)).String(), socket}, nil
+	return reservedPort{local.String(), netip.AddrPortFrom(cmp.Or(n.AdvertiseIP, host), uint16(local.Port)).String(), socket}, nil
 }
 
 // bindFreePort returns a socket that is bound to a free port, on which another socket may listen.

@@ -11,102 +11,102 @@ import (
 
 // Child is the child process's connection to its supervisor.
 type Child struct {
-	// Supervisor is a random number that is the same for all children of one supervisor. It is not 0.
-	Supervisor uint64
-	// Crash describes how the last successfully started child ended. It is nil for the first child.
-	Crash *Crash
-	// Files are the files that the supervisor has passed in Config.Files.
-	Files []*os.File
-	// Drain and Stop are closed when Config.Drain and Config.Stop are closed.
-	Drain, Stop chan struct{}
-	// Restart ends the process at once. The next child gets the reason and the note in Child.Crash.
+	// SupervisorID is a random number that is the same for all children of one supervisor. It is not 0.
+	SupervisorID uint64
+	// PreviousCrash describes how the last successfully started child ended. It is nil for the first child.
+	PreviousCrash *Crash
+	// InheritedFiles are the files that the supervisor has passed in Config.InheritedFiles.
+	InheritedFiles []*os.File
+	// DrainRequested and Stop are closed when Config.DrainRequested and Config.StopRequested are closed.
+	DrainRequested, StopRequested chan struct{}
+	// Restart ends the process at once. The next child gets the reason and the note in Child.PreviousCrash.
 	Restart func(reason string, note []byte)
 
-	mu      sync.Mutex
-	reports *os.File
+	reportMu   sync.Mutex
+	reportPipe *os.File
 }
 
 // IsChild reports whether a supervisor has started this process, and Join has not been called yet.
-func IsChild() bool { return os.Getenv(childVariable) != "" }
+func IsChild() bool { return os.Getenv(childEnvVar) != "" }
 
-// Join connects a child to its supervisor, and decodes Config.Settings into the given value. From then on, this
+// AttachChild connects a child to its supervisor, and decodes Config.ChildSettings into the given value. From then on, this
 // process exits if the supervisor does.
-func Join(settings any) (*Child, error) {
-	os.Unsetenv(childVariable)
-	orders := json.NewDecoder(inherit(ordersFD))
-	var b briefing
-	err := orders.Decode(&b)
+func AttachChild(settings any) (*Child, error) {
+	os.Unsetenv(childEnvVar)
+	orders := json.NewDecoder(openInheritedFD(ordersFD))
+	var handshake startupMessage
+	err := orders.Decode(&handshake)
 	if err == nil {
-		err = json.Unmarshal(b.Settings, settings)
+		err = json.Unmarshal(handshake.Settings, settings)
 	}
 	if err == nil {
-		crash := inherit(crashFD)
+		crash := openInheritedFD(crashOutputFD)
 		defer crash.Close() // safe to close, because SetCrashOutput duplicates the descriptor
 		err = debug.SetCrashOutput(crash, debug.CrashOptions{})
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%s is set, but no supervisor answers: %w", childVariable, err)
+		return nil, fmt.Errorf("%s is set, but no supervisor answers: %w", childEnvVar, err)
 	}
-	setUpChild(b.Name)
+	setUpChild(handshake.ProcessName)
 	c := &Child{
-		Supervisor: b.Supervisor,
-		Crash:      b.Crash,
-		Drain:      make(chan struct{}),
-		Stop:       make(chan struct{}),
-		reports:    inherit(reportsFD),
+		SupervisorID:   handshake.SupervisorID,
+		PreviousCrash:  handshake.PreviousCrash,
+		DrainRequested: make(chan struct{}),
+		StopRequested:  make(chan struct{}),
+		reportPipe:     openInheritedFD(reportsFD),
 	}
-	for i := range b.Files {
-		c.Files = append(c.Files, inherit(firstFileFD+i))
+	for i := range handshake.InheritedFileCount {
+		c.InheritedFiles = append(c.InheritedFiles, openInheritedFD(firstInheritedFD+i))
 	}
 	c.Restart = c.restart
-	go c.obey(orders)
+	go c.receiveOrders(orders)
 	return c, nil
 }
 
-// inherit returns a file that was inherited from the supervisor. Programs that the child starts don't inherit it.
-func inherit(fd int) *os.File {
+// openInheritedFD returns a file that was inherited from the supervisor. Programs that the child starts don't inherit it.
+func openInheritedFD(fd int) *os.File {
 	syscall.CloseOnExec(fd)
 	return os.NewFile(uintptr(fd), "a file from the supervisor")
 }
 
-// obey receives the supervisor's orders, and closes Drain or Stop accordingly. Each order is sent at most once. It
+// receiveOrders receives the supervisor's orders, and closes Drain or Stop accordingly. Each order is sent at most once. It
 // ends the process when the supervisor is gone.
-func (c *Child) obey(orders *json.Decoder) {
-	for o := order(""); orders.Decode(&o) == nil; {
-		close(map[order]chan struct{}{drain: c.Drain, stop: c.Stop}[o])
+func (c *Child) receiveOrders(orders *json.Decoder) {
+	for o := shutdownOrder(""); orders.Decode(&o) == nil; {
+		close(map[shutdownOrder]chan struct{}{orderDrain: c.DrainRequested, orderStop: c.StopRequested}[o])
 	}
-	die()
+	killSelf()
 }
 
-// Started tells the supervisor that the child has started successfully. If this child is replaced, the next child
+// ReportStarted tells the supervisor that the child has started successfully. If this child is replaced, the next child
 // gets the settings from the last call of Started.
-func (c *Child) Started(settings any) error {
+func (c *Child) ReportStarted(settings any) error {
 	encoded, err := json.Marshal(settings)
 	if err == nil {
-		c.send(report{Started: encoded})
+		c.sendReport(childReport{StartedSettings: encoded})
 	}
 	return err
 }
 
-// Exits tells the supervisor that this process is about to exit on purpose, and must not be replaced. An exit
+// AnnounceExit tells the supervisor that this process is about to exit on purpose, and must not be replaced. An exit
 // without this call counts as a crash even if its status is 0, because a user's function may call os.Exit.
-func (c *Child) Exits() { c.send(report{Exits: true}) }
+func (c *Child) AnnounceExit() { c.sendReport(childReport{ExitAnnounced: true}) }
 
 func (c *Child) restart(reason string, note []byte) {
-	c.send(report{Restart: &Crash{Reason: reason, Note: note}})
-	die()
+	c.sendReport(childReport{RestartRequest: &Crash{Reason: reason, NoteForSuccessor: note}})
+	killSelf()
 }
 
-// send sends a report to the supervisor. It ignores errors: they mean that the supervisor is gone, and then obey
+// sendReport sends a report to the supervisor. It ignores errors: they mean that the supervisor is gone, and then obey
 // ends this process.
-func (c *Child) send(r report) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	_ = json.NewEncoder(c.reports).Encode(r)
+func (c *Child) sendReport(r childReport) {
+	c.reportMu.Lock()
+	defer c.reportMu.Unlock()
+	_ = json.NewEncoder(c.reportPipe).Encode(r)
 }
 
-// die ends the process without any cleanup.
-func die() {
+// killSelf ends the process without any cleanup.
+func killSelf() {
 	_ = syscall.Kill(os.Getpid(), syscall.SIGKILL)
 	select {}
 }

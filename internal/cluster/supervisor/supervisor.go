@@ -18,64 +18,65 @@ import (
 
 // Config describes the child.
 type Config struct {
-	// Settings are passed to the child as JSON.
-	Settings any
-	// Files are passed to every child. They stay open when a child is replaced.
-	Files []*os.File
-	// MemoryBytes is the memory limit above which the child is killed. MemoryName describes that limit to users.
-	MemoryBytes int64
-	MemoryName  string
-	// Drain is closed to ask the child to exit gracefully. Stop is closed to ask it to exit at once. No new child
+	// ChildSettings are passed to the child as JSON.
+	ChildSettings any
+	// InheritedFiles are passed to every child. They stay open when a child is replaced.
+	InheritedFiles []*os.File
+	// MaxMemoryBytes is the memory limit above which the child is killed. MemoryLimitLabel describes that limit to users.
+	MaxMemoryBytes   int64
+	MemoryLimitLabel string
+	// DrainRequested is closed to ask the child to exit gracefully. Stop is closed to ask it to exit at once. No new child
 	// starts after either.
-	Drain, Stop <-chan struct{}
-	// Kill is closed to kill a child that has not exited after Stop. It may be nil.
-	Kill <-chan struct{}
-	// Patience is how long Run keeps trying while no child starts successfully; 0 means forever.
-	Patience time.Duration
+	DrainRequested, StopRequested <-chan struct{}
+	// KillRequested is closed to kill a child that has not exited after Stop. It may be nil.
+	KillRequested <-chan struct{}
+	// RestartTimeout is how long Run keeps trying while no child starts successfully; 0 means forever.
+	RestartTimeout time.Duration
 	// Logger gets a line for each crash.
 	Logger *slog.Logger
 }
 
 // Crash describes the end of a child that did not announce its exit.
 type Crash struct {
-	// Count is the number of crashes so far, including this one.
-	Count uint32
+	// TotalCrashes is the number of crashes so far, including this one.
+	TotalCrashes uint32 `json:"Count"`
 	// Reason says what happened to the child, such as "was killed by SIGKILL".
 	Reason string
-	// Note is the child's message to its successor, if it called Child.Restart.
-	Note []byte
+	// NoteForSuccessor is the child's message to its successor, if it called Child.Restart.
+	NoteForSuccessor []byte `json:"Note"`
 }
 
 // Error returns the reason as a sentence.
 func (c *Crash) Error() string { return "the worker's process " + c.Reason }
 
-// briefing is the first message to a child.
-type briefing struct {
-	Supervisor uint64
-	Name       string // the name of the supervisor's process
-	Settings   json.RawMessage
-	Files      int
-	Crash      *Crash // nil for the first child
+// startupMessage is the first message to a child. The JSON names of all messages must not change, because outside
+// Linux a restarted child may be an upgraded binary.
+type startupMessage struct {
+	SupervisorID       uint64 `json:"Supervisor"`
+	ProcessName        string `json:"Name"` // the name of the supervisor's process
+	Settings           json.RawMessage
+	InheritedFileCount int    `json:"Files"`
+	PreviousCrash      *Crash `json:"Crash"` // nil for the first child
 }
 
-// order is a message that the supervisor sends to a running child, such as a request to drain.
-type order string
+// shutdownOrder is a message that the supervisor sends to a running child, such as a request to drain.
+type shutdownOrder string
 
 const (
-	drain order = "drain"
-	stop  order = "stop"
+	orderDrain shutdownOrder = "drain"
+	orderStop  shutdownOrder = "stop"
 )
 
-// report is a message from a child to its supervisor. Exactly one field is set.
-type report struct {
-	Started json.RawMessage `json:",omitempty"` // the settings for any child that replaces this one
-	Exits   bool            `json:",omitempty"`
-	Restart *Crash          `json:",omitempty"`
+// childReport is a message from a child to its supervisor. Exactly one field is set.
+type childReport struct {
+	StartedSettings json.RawMessage `json:"Started,omitempty"` // the settings for any child that replaces this one
+	ExitAnnounced   bool            `json:"Exits,omitempty"`
+	RestartRequest  *Crash          `json:"Restart,omitempty"`
 }
 
-// Two children start at least minInterval apart. The interval doubles, up to maxInterval, with each
+// Two children start at least minRestartInterval apart. The interval doubles, up to maxRestartInterval, with each
 // child that fails to start.
-const minInterval, maxInterval = 250 * time.Millisecond, 30 * time.Second
+const minRestartInterval, maxRestartInterval = 250 * time.Millisecond, 30 * time.Second
 
 // Run starts a child, and replaces it after each crash. When a child exits cleanly, Run returns that child's exit
 // status. It returns a *Crash if the first child crashes before calling Started, or if a started child crashes
@@ -84,43 +85,43 @@ func Run(c Config) (status int, err error) {
 	// Stay on one thread, because Linux kills the child when the thread that started it ends.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
-	b := briefing{Supervisor: max(rand.Uint64(), 1), Name: processName(), Files: len(c.Files)}
-	b.Settings, err = json.Marshal(c.Settings)
+	startup := startupMessage{SupervisorID: max(rand.Uint64(), 1), ProcessName: processName(), InheritedFileCount: len(c.InheritedFiles)}
+	startup.Settings, err = json.Marshal(c.ChildSettings)
 	if err != nil {
 		return 0, err
 	}
 	killOrphans := adoptOrphans()
-	var lastWorked time.Time
-	for count, interval := uint32(1), minInterval; ; count++ {
-		began := time.Now()
-		e := c.runChild(b)
+	var lastRunningAt time.Time
+	for crashCount, interval := uint32(1), minRestartInterval; ; crashCount++ {
+		startedAt := time.Now()
+		exit := c.runChild(startup)
 		killOrphans()
-		switch started, drains := e.settings != nil, isClosed(c.Drain); {
-		case e.crash == nil:
-			return e.status, nil
+		switch started, isDraining := exit.reportedSettings != nil, isClosed(c.DrainRequested); {
+		case exit.crash == nil:
+			return exit.exitStatus, nil
 		// This is no crash: Ctrl-C also kills a child that is still starting and doesn't handle signals yet.
-		case drains && !started:
+		case isDraining && !started:
 			return 0, nil
-		case drains, !started && b.Crash == nil:
-			return 0, e.crash
+		case isDraining, !started && startup.PreviousCrash == nil:
+			return 0, exit.crash
 		case started:
-			b.Settings = e.settings
-			b.Crash = e.crash
-			interval = minInterval
-			lastWorked = time.Now()
-		case c.Patience > 0 && time.Since(lastWorked) > c.Patience:
-			return 0, e.crash
+			startup.Settings = exit.reportedSettings
+			startup.PreviousCrash = exit.crash
+			interval = minRestartInterval
+			lastRunningAt = time.Now()
+		case c.RestartTimeout > 0 && time.Since(lastRunningAt) > c.RestartTimeout:
+			return 0, exit.crash
 		// This child failed to start. Keep the earlier crash in b.Crash, because no child has reported that crash
 		// yet.
 		default:
-			interval = min(2*interval, maxInterval)
+			interval = min(2*interval, maxRestartInterval)
 		}
-		b.Crash.Count = count
-		pause := max(interval-time.Since(began), 0)
-		c.Logger.Warn(fmt.Sprintf("%v; starting another", e.crash), "crashes", count, "pause", pause.Round(time.Millisecond))
+		startup.PreviousCrash.TotalCrashes = crashCount
+		pause := max(interval-time.Since(startedAt), 0)
+		c.Logger.Warn(fmt.Sprintf("%v; starting another", exit.crash), "crashes", crashCount, "pause", pause.Round(time.Millisecond))
 		select {
 		case <-time.After(pause):
-		case <-c.Drain:
+		case <-c.DrainRequested:
 			return 0, nil // no child is running, so there is nothing to drain
 		}
 	}
@@ -135,67 +136,67 @@ func isClosed(c <-chan struct{}) bool {
 	}
 }
 
-// ending describes how a child has ended.
-type ending struct {
-	settings json.RawMessage // from Child.Started; nil if the child never called it
-	crash    *Crash          // nil if the child exited on purpose, and must not be replaced
-	status   int
+// childExit describes how a child has ended.
+type childExit struct {
+	reportedSettings json.RawMessage // from Child.ReportStarted; nil if the child never called it
+	crash            *Crash          // nil if the child exited on purpose, and must not be replaced
+	exitStatus       int
 }
 
 const (
-	// fillRate is about the fastest that one core fills new memory, in bytes per second.
-	fillRate = 2 << 30
-	// maxMeasurePause is the longest time between two measurements of the child's memory.
-	maxMeasurePause = 2 * time.Second
+	// maxAllocBytesPerSecond is about the fastest that one core fills new memory, in bytes per second.
+	maxAllocBytesPerSecond = 2 << 30
+	// maxMemoryPollInterval is the longest time between two measurements of the child's memory.
+	maxMemoryPollInterval = 2 * time.Second
 )
 
-// measurePause returns the time until the next measurement of the child's memory. That is the time in which all
+// memoryPollInterval returns the time until the next measurement of the child's memory. That is the time in which all
 // cores could fill the room below the limit. So the supervisor of an idle child rarely wakes up.
-func measurePause(roomBytes int64, cores int) time.Duration {
-	seconds := min(float64(roomBytes)/fillRate/float64(cores), maxMeasurePause.Seconds())
-	return max(time.Duration(seconds*float64(time.Second)), minMeasurePause)
+func memoryPollInterval(headroomBytes int64, cores int) time.Duration {
+	seconds := min(float64(headroomBytes)/maxAllocBytesPerSecond/float64(cores), maxMemoryPollInterval.Seconds())
+	return max(time.Duration(seconds*float64(time.Second)), minMemoryPollInterval)
 }
 
 // runChild starts a child, and watches it until it has ended.
-func (c *Config) runChild(b briefing) ending {
-	p, err := start(c.Files)
+func (c *Config) runChild(startup startupMessage) childExit {
+	p, err := startChildProcess(c.InheritedFiles)
 	if err != nil {
-		return ending{crash: &Crash{Reason: "could not be started: " + err.Error()}}
+		return childExit{crash: &Crash{Reason: "could not be started: " + err.Error()}}
 	}
 	defer p.close()
-	p.send(b)
-	measure := time.NewTimer(minMeasurePause)
-	defer measure.Stop()
-	var killed *Crash
-	drains := c.Drain
-	stops := c.Stop
-	kills := c.Kill
+	p.send(startup)
+	memoryPoll := time.NewTimer(minMemoryPollInterval)
+	defer memoryPoll.Stop()
+	var killReason *Crash
+	drainRequested := c.DrainRequested
+	stopRequested := c.StopRequested
+	killRequested := c.KillRequested
 	for {
 		select {
-		case <-drains:
-			drains = nil
-			p.send(drain)
-		case <-stops:
-			stops = nil
-			p.send(stop)
-		case <-kills:
-			kills = nil
-			killed = &Crash{Reason: "was killed because it did not stop"}
+		case <-drainRequested:
+			drainRequested = nil
+			p.send(orderDrain)
+		case <-stopRequested:
+			stopRequested = nil
+			p.send(orderStop)
+		case <-killRequested:
+			killRequested = nil
+			killReason = &Crash{Reason: "was killed because it did not stop"}
 			_ = p.Kill() // ignore the error, because the child may have just ended
-		case <-measure.C:
-			room := c.MemoryBytes - memoryOf(p.Pid)
-			measure.Reset(measurePause(room, runtime.NumCPU()))
-			if killed == nil && room < 0 {
-				killed = &Crash{Reason: "was killed because it used more memory than " + c.MemoryName}
+		case <-memoryPoll.C:
+			headroomBytes := c.MaxMemoryBytes - processMemoryBytes(p.Pid)
+			memoryPoll.Reset(memoryPollInterval(headroomBytes, runtime.NumCPU()))
+			if killReason == nil && headroomBytes < 0 {
+				killReason = &Crash{Reason: "was killed because it used more memory than " + c.MemoryLimitLabel}
 				_ = p.Kill() // ignore the error, because the child may have just ended
 			}
-		case status := <-p.ended:
-			said, lastWords := p.collect()
-			failedRestart := b.Crash != nil && said.Started == nil
-			if said.Exits && status.Exited() && !failedRestart {
-				return ending{status: status.ExitStatus()}
+		case status := <-p.exitStatus:
+			report, crashMessage := p.awaitFinalReport()
+			failedRestart := startup.PreviousCrash != nil && report.StartedSettings == nil
+			if report.ExitAnnounced && status.Exited() && !failedRestart {
+				return childExit{exitStatus: status.ExitStatus()}
 			}
-			return ending{settings: said.Started, crash: cmp.Or(said.Restart, killed, &Crash{Reason: reasonOf(status, lastWords)})}
+			return childExit{reportedSettings: report.StartedSettings, crash: cmp.Or(report.RestartRequest, killReason, &Crash{Reason: formatCrashReason(status, crashMessage)})}
 		}
 	}
 }

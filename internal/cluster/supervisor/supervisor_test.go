@@ -17,53 +17,53 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// asSupervisor is the environment variable that makes the test binary act as the supervisor of a child that hangs.
-const asSupervisor = "TEST_AS_SUPERVISOR"
+// supervisorEnvVar is the environment variable that makes the test binary act as the supervisor of a child that hangs.
+const supervisorEnvVar = "TEST_AS_SUPERVISOR"
 
 func TestMain(m *testing.M) {
 	switch {
 	case IsChild():
-		act()
-	case os.Getenv(asSupervisor) != "":
-		_, _ = Run(Config{Settings: []string{"hang"}, Files: []*os.File{os.Stdout}, MemoryBytes: 1 << 40, Logger: slog.Default()})
+		runTestChild()
+	case os.Getenv(supervisorEnvVar) != "":
+		_, _ = Run(Config{ChildSettings: []string{"hang"}, InheritedFiles: []*os.File{os.Stdout}, MaxMemoryBytes: 1 << 40, Logger: slog.Default()})
 	default:
 		os.Exit(m.Run())
 	}
 }
 
-// act is the child's main function. Its settings are a list of actions, one for each successive child. It writes
+// runTestChild is the child's main function. Its settings are a list of actions, one for each successive child. It writes
 // the reason for the previous crash to the file that it inherits.
-func act() {
-	var deeds []string
-	c, err := Join(&deeds)
+func runTestChild() {
+	var actions []string
+	c, err := AttachChild(&actions)
 	if err != nil {
 		panic(err)
 	}
 	null, _ := os.Open(os.DevNull)
 	_ = unix.Dup2(int(null.Fd()), 2) // keeps crash messages out of the test's output
-	deed, said := deeds[0], "first"
-	if c.Crash != nil {
-		deed, said = deeds[c.Crash.Count], c.Crash.Reason+string(c.Crash.Note)
+	action, previousCrash := actions[0], "first"
+	if c.PreviousCrash != nil {
+		action, previousCrash = actions[c.PreviousCrash.TotalCrashes], c.PreviousCrash.Reason+string(c.PreviousCrash.NoteForSuccessor)
 	}
-	switch deed {
+	switch action {
 	case "crash at start":
 		os.Exit(9)
 	case "fail at start":
-		c.Exits()
+		c.AnnounceExit()
 		os.Exit(2)
 	case "die of the signal":
-		<-c.Drain
-		die()
+		<-c.DrainRequested
+		killSelf()
 	}
-	_ = c.Started(deeds)
-	fmt.Fprintln(c.Files[0], said)
-	switch deed {
+	_ = c.ReportStarted(actions)
+	fmt.Fprintln(c.InheritedFiles[0], previousCrash)
+	switch action {
 	case "panic":
 		panic("oh no")
 	case "exit":
 		os.Exit(0)
 	case "kill":
-		die()
+		killSelf()
 	case "restart":
 		c.Restart("gave up", []byte(", with a note"))
 	case "grow":
@@ -71,178 +71,178 @@ func act() {
 			held = append(held, []byte(strings.Repeat("x", 1<<20)))
 			defer runtime.KeepAlive(held)
 		}
-		<-c.Stop
+		<-c.StopRequested
 	case "leave programs":
 		cmd := exec.Command("sh", "-c", "env -i setsid sh -c 'sleep 1000 & sleep 1000' & echo started")
-		cmd.Stdout = c.Files[0]
+		cmd.Stdout = c.InheritedFiles[0]
 		_ = cmd.Run()
-		die()
+		killSelf()
 	case "hang":
-		<-c.Stop
+		<-c.StopRequested
 	case "drain":
-		<-c.Drain
-		fmt.Fprintln(c.Files[0], "drains")
-		<-c.Stop
+		<-c.DrainRequested
+		fmt.Fprintln(c.InheritedFiles[0], "drains")
+		<-c.StopRequested
 	case "crash in drain":
-		<-c.Drain
+		<-c.DrainRequested
 		panic("late")
 	}
-	c.Exits()
+	c.AnnounceExit()
 	os.Exit(7)
 }
 
-// supervised is a supervisor in this process. A process can have only one at a time.
-type supervised struct {
-	said        *bufio.Reader
+// testSupervisor is a supervisor in this process. A process can have only one at a time.
+type testSupervisor struct {
+	output      *bufio.Reader
 	drain, stop chan struct{}
 	status      int
 	err         error
 }
 
-func supervise(t *testing.T, memoryBytes int64, deeds ...string) *supervised {
+func startSupervisor(t *testing.T, memoryBytes int64, actions ...string) *testSupervisor {
 	r, w, err := os.Pipe()
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { r.Close() })
-	s := &supervised{drain: make(chan struct{}), stop: make(chan struct{})}
+	s := &testSupervisor{drain: make(chan struct{}), stop: make(chan struct{})}
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
 		defer w.Close()
 		s.status, s.err = Run(Config{
-			Settings: deeds, Files: []*os.File{w}, MemoryBytes: memoryBytes, MemoryName: "its limit",
-			Drain: s.drain, Stop: s.stop, Logger: slog.New(slog.DiscardHandler),
+			ChildSettings: actions, InheritedFiles: []*os.File{w}, MaxMemoryBytes: memoryBytes, MemoryLimitLabel: "its limit",
+			DrainRequested: s.drain, StopRequested: s.stop, Logger: slog.New(slog.DiscardHandler),
 		})
 	}()
-	s.said = bufio.NewReader(io.MultiReader(r, waiter(ended)))
+	s.output = bufio.NewReader(io.MultiReader(r, blockingEOFReader(ended)))
 	return s
 }
 
-// waiter is an empty reader that ends when the channel is closed.
-type waiter chan struct{}
+// blockingEOFReader is an empty reader that ends when the channel is closed.
+type blockingEOFReader chan struct{}
 
-func (w waiter) Read([]byte) (int, error) {
-	<-w
+func (r blockingEOFReader) Read([]byte) (int, error) {
+	<-r
 	return 0, io.EOF
 }
 
-// rest returns the remaining lines that the children write. It blocks until the supervisor and all other processes
+// readRemainingOutput returns the remaining lines that the children write. It blocks until the supervisor and all other processes
 // that have the pipe open have ended.
-func (s *supervised) rest() string {
-	text, _ := io.ReadAll(s.said)
+func (s *testSupervisor) readRemainingOutput() string {
+	text, _ := io.ReadAll(s.output)
 	return string(text)
 }
 
-func TestCrashedChildrenAreReplaced(t *testing.T) {
-	s := supervise(t, 1<<40, "panic", "exit", "kill", "end")
+func TestRestart_ReplacesCrashedChildAndReportsReason(t *testing.T) {
+	s := startSupervisor(t, 1<<40, "panic", "exit", "kill", "end")
 	want := `first
 died of "panic: oh no"
 exited with status 0
 was killed by SIGKILL, perhaps because the system ran out of memory
 `
-	if got := s.rest(); got != want || s.status != 7 || s.err != nil {
+	if got := s.readRemainingOutput(); got != want || s.status != 7 || s.err != nil {
 		t.Errorf("status %d, %v, after:\n%s", s.status, s.err, got)
 	}
 }
 
-func TestPatienceEnds(t *testing.T) {
+func TestRestart_GivesUpAfterTimeout(t *testing.T) {
 	null, err := os.Open(os.DevNull)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer null.Close()
 	_, err = Run(Config{
-		Settings: []string{"kill", "fail at start", "end"}, Files: []*os.File{null}, MemoryBytes: 1 << 40,
-		Patience: 1, Logger: slog.New(slog.DiscardHandler),
+		ChildSettings: []string{"kill", "fail at start", "end"}, InheritedFiles: []*os.File{null}, MaxMemoryBytes: 1 << 40,
+		RestartTimeout: 1, Logger: slog.New(slog.DiscardHandler),
 	})
 	if err == nil || !strings.Contains(err.Error(), "status 2") {
 		t.Errorf("want the failure of the second child: %v", err)
 	}
 }
 
-func TestNoteOutlivesChildrenThatFailToStart(t *testing.T) {
-	for _, deed := range []string{"crash at start", "fail at start"} {
-		if got := supervise(t, 1<<40, "restart", deed, "end").rest(); got != "first\ngave up, with a note\n" {
-			t.Errorf("%s: %s", deed, got)
+func TestRestart_KeepsNoteAcrossFailedStarts(t *testing.T) {
+	for _, action := range []string{"crash at start", "fail at start"} {
+		if got := startSupervisor(t, 1<<40, "restart", action, "end").readRemainingOutput(); got != "first\ngave up, with a note\n" {
+			t.Errorf("%s: %s", action, got)
 		}
 	}
 }
 
-func TestChildIsKilledBeyondItsMemory(t *testing.T) {
-	if got := supervise(t, 100<<20, "grow", "end").rest(); got != "first\nwas killed because it used more memory than its limit\n" {
+func TestMemoryLimit_KillsChildThatExceedsIt(t *testing.T) {
+	if got := startSupervisor(t, 100<<20, "grow", "end").readRemainingOutput(); got != "first\nwas killed because it used more memory than its limit\n" {
 		t.Error(got)
 	}
 }
 
-func TestMemoryIsMeasuredBeforeItCanBeFull(t *testing.T) {
+func TestMemoryLimit_PollIntervalShrinksWithHeadroom(t *testing.T) {
 	for _, c := range []struct {
-		roomBytes int64
-		cores     int
-		want      time.Duration
+		headroomBytes int64
+		cores         int
+		want          time.Duration
 	}{
-		{math.MaxInt64, 1, maxMeasurePause},
-		{6 * fillRate, 4, 1500 * time.Millisecond},
-		{6 * fillRate, 128, minMeasurePause},
-		{-1, 1, minMeasurePause},
+		{math.MaxInt64, 1, maxMemoryPollInterval},
+		{6 * maxAllocBytesPerSecond, 4, 1500 * time.Millisecond},
+		{6 * maxAllocBytesPerSecond, 128, minMemoryPollInterval},
+		{-1, 1, minMemoryPollInterval},
 	} {
-		if got := measurePause(c.roomBytes, c.cores); got != c.want {
-			t.Errorf("room for %d bytes, on %d cores: got %v, want %v", c.roomBytes, c.cores, got, c.want)
+		if got := memoryPollInterval(c.headroomBytes, c.cores); got != c.want {
+			t.Errorf("room for %d bytes, on %d cores: got %v, want %v", c.headroomBytes, c.cores, got, c.want)
 		}
 	}
 }
 
-func TestFirstChildMustStart(t *testing.T) {
-	s := supervise(t, 1<<40, "crash at start")
-	s.rest()
+func TestRestart_NotAttemptedIfFirstChildFailsToStart(t *testing.T) {
+	s := startSupervisor(t, 1<<40, "crash at start")
+	s.readRemainingOutput()
 	if crash, ok := errors.AsType[*Crash](s.err); !ok || crash.Reason != "exited with status 9" {
 		t.Errorf("Run = %d, %v", s.status, s.err)
 	}
-	s = supervise(t, 1<<40, "fail at start")
-	if s.rest(); s.status != 2 || s.err != nil {
+	s = startSupervisor(t, 1<<40, "fail at start")
+	if s.readRemainingOutput(); s.status != 2 || s.err != nil {
 		t.Errorf("Run = %d, %v", s.status, s.err)
 	}
 }
 
-func TestDrainBeforeTheStart(t *testing.T) {
-	s := supervise(t, 1<<40, "die of the signal")
+func TestDrain_DuringStartupIsNotACrash(t *testing.T) {
+	s := startSupervisor(t, 1<<40, "die of the signal")
 	close(s.drain)
-	if s.rest(); s.status != 0 || s.err != nil {
+	if s.readRemainingOutput(); s.status != 0 || s.err != nil {
 		t.Errorf("Run = %d, %v", s.status, s.err)
 	}
 }
 
-func TestDrainAndStop(t *testing.T) {
-	s := supervise(t, 1<<40, "drain")
+func TestDrain_IsForwardedToChildAndPreventsRestart(t *testing.T) {
+	s := startSupervisor(t, 1<<40, "drain")
 	close(s.drain)
 	for line, err := "", error(nil); line != "drains\n" && err == nil; {
-		line, err = s.said.ReadString('\n')
+		line, err = s.output.ReadString('\n')
 	}
 	close(s.stop)
-	if s.rest(); s.status != 7 || s.err != nil {
+	if s.readRemainingOutput(); s.status != 7 || s.err != nil {
 		t.Errorf("Run = %d, %v", s.status, s.err)
 	}
 
-	s = supervise(t, 1<<40, "crash in drain", "end")
+	s = startSupervisor(t, 1<<40, "crash in drain", "end")
 	close(s.drain)
-	if got := s.rest(); got != "first\n" || s.err == nil {
+	if got := s.readRemainingOutput(); got != "first\n" || s.err == nil {
 		t.Errorf("Run = %d, %v, after:\n%s", s.status, s.err, got)
 	}
 }
 
-// The child's programs inherit the output pipe, so supervised.rest returns only once they are dead.
-func TestProgramsDieWithTheChild(t *testing.T) {
+// The child's programs inherit the output pipe, so testSupervisor.readRemainingOutput returns only once they are dead.
+func TestOrphans_ProgramsAreKilledWhenChildDies(t *testing.T) {
 	if _, err := exec.LookPath("setsid"); err != nil || runtime.GOOS != "linux" {
 		t.Skip("it needs Linux and setsid")
 	}
-	if got := supervise(t, 1<<40, "leave programs", "end").rest(); !strings.Contains(got, "started") {
+	if got := startSupervisor(t, 1<<40, "leave programs", "end").readRemainingOutput(); !strings.Contains(got, "started") {
 		t.Error(got)
 	}
 }
 
-func TestChildDiesWithTheSupervisor(t *testing.T) {
+func TestOrphans_ChildIsKilledWhenSupervisorDies(t *testing.T) {
 	cmd := exec.Command(os.Args[0])
-	cmd.Env = append(os.Environ(), asSupervisor+"=1")
+	cmd.Env = append(os.Environ(), supervisorEnvVar+"=1")
 	out, err := cmd.StdoutPipe()
 	if err == nil {
 		err = cmd.Start()

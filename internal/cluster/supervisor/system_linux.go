@@ -12,15 +12,15 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// minMeasurePause is the shortest time between two measurements of the child's memory.
-const minMeasurePause = 100 * time.Millisecond
+// minMemoryPollInterval is the shortest time between two measurements of the child's memory.
+const minMemoryPollInterval = 100 * time.Millisecond
 
-// executable names the running binary, even if an upgrade has replaced its file.
-func executable() (string, error) { return "/proc/self/exe", nil }
+// executablePath names the running binary, even if an upgrade has replaced its file.
+func executablePath() (string, error) { return "/proc/self/exe", nil }
 
-// attributes returns process attributes that kill the child when the supervisor dies, even if the child is
+// childProcAttr returns process attributes that kill the child when the supervisor dies, even if the child is
 // suspended.
-func attributes() *syscall.SysProcAttr { return &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} }
+func childProcAttr() *syscall.SysProcAttr { return &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} }
 
 // processName returns this process's name in ps.
 func processName() string {
@@ -32,15 +32,15 @@ func processName() string {
 // child before the supervisor when memory runs out. Both steps are optional, so errors are ignored.
 func setUpChild(name string) {
 	_ = os.WriteFile("/proc/self/comm", []byte(name), 0)
-	const path, raise, most = "/proc/self/oom_score_adj", 100, 1000
+	const path, raise, maxScore = "/proc/self/oom_score_adj", 100, 1000
 	text, _ := os.ReadFile(path)
 	if score, err := strconv.Atoi(strings.TrimSpace(string(text))); err == nil {
-		_ = os.WriteFile(path, []byte(strconv.Itoa(min(score+raise, most))), 0)
+		_ = os.WriteFile(path, []byte(strconv.Itoa(min(score+raise, maxScore))), 0)
 	}
 }
 
-// memoryOf returns the memory of a process in bytes, including swap but not mapped files; 0 if it is unknown.
-func memoryOf(pid int) int64 {
+// processMemoryBytes returns the memory of a process in bytes, including swap but not mapped files; 0 if it is unknown.
+func processMemoryBytes(pid int) int64 {
 	text, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/status")
 	kibibytes := func(field string) int64 {
 		_, rest, _ := strings.Cut(string(text), "\n"+field+":")
@@ -51,8 +51,8 @@ func memoryOf(pid int) int64 {
 	return (kibibytes("VmRSS") - kibibytes("RssFile") + kibibytes("VmSwap")) << 10
 }
 
-// reaped returns the PID argument for wait4. It selects any child process, because orphans must be reaped too.
-func reaped(int) int { return -1 }
+// wait4Target returns the PID argument for wait4. It selects any child process, because orphans must be reaped too.
+func wait4Target(int) int { return -1 }
 
 // adoptOrphans makes this process the parent of every descendant whose own parent ends. The returned function
 // kills these orphans and their descendants. It spares the children that this process already has when
@@ -61,11 +61,11 @@ func adoptOrphans() (kill func()) {
 	// Ignore the error. Without adoption, only the guard process that is started with the user's programs can kill
 	// orphans.
 	_ = unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-	spared := children()
+	spared := listChildPIDs()
 	return func() {
 		const maxSweeps, pause = 500, time.Millisecond // give up eventually: a process stuck on a broken disk never ends
 		for range maxSweeps {
-			orphans := slices.DeleteFunc(children(), func(pid int) bool { return slices.Contains(spared, pid) })
+			orphans := slices.DeleteFunc(listChildPIDs(), func(pid int) bool { return slices.Contains(spared, pid) })
 			if len(orphans) == 0 {
 				return
 			}
@@ -81,8 +81,8 @@ func adoptOrphans() (kill func()) {
 	}
 }
 
-// children lists the children of this process.
-func children() (pids []int) {
+// listChildPIDs lists the children of this process.
+func listChildPIDs() (pids []int) {
 	entries, _ := os.ReadDir("/proc")
 	self := strconv.Itoa(os.Getpid())
 	for _, entry := range entries {

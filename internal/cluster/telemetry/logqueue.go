@@ -13,49 +13,49 @@ const (
 	AuditMessage = "audit"
 
 	// maxQueuedBytes limits the total size of the lines that wait to be written. Audit lines have the higher limit
-	// maxAuditBytes, so that other lines can't crowd them out.
-	maxQueuedBytes, maxAuditBytes = 4 << 20, 32 << 20
-	// flushPatience is how long Close waits for a blocked writer to accept the next line.
-	flushPatience = 2 * time.Second
+	// maxQueuedAuditBytes, so that other lines can't crowd them out.
+	maxQueuedBytes, maxQueuedAuditBytes = 4 << 20, 32 << 20
+	// flushStallTimeout is how long Close waits for a blocked writer to accept the next line.
+	flushStallTimeout = 2 * time.Second
 )
 
 // LogQueue prevents a blocked log writer from blocking the process. It formats lines at once, and writes them in
 // order from its own goroutine. When the queue is full, it drops new lines, counts them, and logs that count when
 // the writer works again.
 type LogQueue struct {
-	to      io.Writer
-	handler queueHandler
-	notices *slog.Logger  // bypasses the queue; used only by run
-	written chan struct{} // signaled after each written line, and closed after the last line
+	output       io.Writer
+	handler      queueHandler
+	directLogger *slog.Logger  // bypasses the queue; used only by run
+	lineWritten  chan struct{} // signaled after each written line, and closed after the last line
 
-	mu       sync.Mutex
-	changed  sync.Cond
-	lines    [][]byte
-	bytes    int
-	closed   bool
-	dropped  lineCount // since the start
-	reported lineCount // how many of the dropped lines have been reported in the log
+	mu            sync.Mutex
+	stateChanged  sync.Cond
+	queuedLines   [][]byte
+	queuedBytes   int
+	closed        bool
+	droppedLines  lineCount // since the start
+	reportedDrops lineCount // how many of the dropped lines have been reported in the log
 }
 
 // lineCount is a number of log lines, and how many of them are audit lines.
-type lineCount struct{ all, audit int64 }
+type lineCount struct{ total, audit int64 }
 
 // NewLogQueue starts a queue for a writer. The function format must return a handler that writes each line in one
 // call, as slog's handlers do. The caller must Close the queue.
-func NewLogQueue(to io.Writer, format func(io.Writer) slog.Handler) *LogQueue {
-	q := &LogQueue{to: to, notices: slog.New(format(to)), written: make(chan struct{}, 1)}
-	q.changed.L = &q.mu
-	q.handler = queueHandler{format(queueWriter{q, false}), format(queueWriter{q, true}), q}
-	go q.run()
+func NewLogQueue(output io.Writer, newHandler func(io.Writer) slog.Handler) *LogQueue {
+	q := &LogQueue{output: output, directLogger: slog.New(newHandler(output)), lineWritten: make(chan struct{}, 1)}
+	q.stateChanged.L = &q.mu
+	q.handler = queueHandler{newHandler(queueWriter{q, false}), newHandler(queueWriter{q, true}), q}
+	go q.writeLoop()
 	return q
 }
 
 // Logger returns a logger that never blocks.
 func (q *LogQueue) Logger() *slog.Logger { return slog.New(q.handler) }
 
-// LoggerWith is like Logger, but also passes each line to another handler, which must not block.
-func (q *LogQueue) LoggerWith(other slog.Handler) *slog.Logger {
-	return slog.New(queueHandler{slog.NewMultiHandler(q.handler.Handler, other), slog.NewMultiHandler(q.handler.audit, other), q})
+// TeeLogger is like Logger, but also passes each line to another handler, which must not block.
+func (q *LogQueue) TeeLogger(other slog.Handler) *slog.Logger {
+	return slog.New(queueHandler{slog.NewMultiHandler(q.handler.Handler, other), slog.NewMultiHandler(q.handler.auditHandler, other), q})
 }
 
 // Close writes the queued lines, unless the writer is blocked. Later lines are lost.
@@ -63,70 +63,70 @@ func (q *LogQueue) Close() {
 	q.mu.Lock()
 	q.closed = true
 	q.mu.Unlock()
-	q.changed.Signal()
+	q.stateChanged.Signal()
 	for more := true; more; {
 		select {
-		case _, more = <-q.written:
-		case <-time.After(flushPatience):
+		case _, more = <-q.lineWritten:
+		case <-time.After(flushStallTimeout):
 			return
 		}
 	}
 }
 
-func (q *LogQueue) run() {
-	defer close(q.written)
+func (q *LogQueue) writeLoop() {
+	defer close(q.lineWritten)
 	for {
-		line, dropped := q.next()
-		if dropped.all > 0 {
-			q.notices.Error("log lines were dropped, because the log's reader was too slow", "lines", dropped.all, "audit_lines", dropped.audit)
+		line, dropped := q.dequeueLine()
+		if dropped.total > 0 {
+			q.directLogger.Error("log lines were dropped, because the log's reader was too slow", "lines", dropped.total, "audit_lines", dropped.audit)
 		}
 		if line == nil {
 			return
 		}
-		q.to.Write(line) //nolint:errcheck // only the log could report it
+		q.output.Write(line) //nolint:errcheck // only the log could report it
 		select {
-		case q.written <- struct{}{}:
+		case q.lineWritten <- struct{}{}:
 		default:
 		}
 	}
 }
 
-// next waits for a line, and returns nil after the last one. It also returns how many lines were
+// dequeueLine waits for a line, and returns nil after the last one. It also returns how many lines were
 // dropped since its last call.
-func (q *LogQueue) next() (line []byte, dropped lineCount) {
+func (q *LogQueue) dequeueLine() (line []byte, dropped lineCount) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	for len(q.lines) == 0 && !q.closed {
-		q.changed.Wait()
+	for len(q.queuedLines) == 0 && !q.closed {
+		q.stateChanged.Wait()
 	}
-	dropped = lineCount{q.dropped.all - q.reported.all, q.dropped.audit - q.reported.audit}
-	q.reported = q.dropped
-	if len(q.lines) > 0 {
-		line = q.lines[0]
-		q.lines[0] = nil
-		q.lines = q.lines[1:]
-		q.bytes -= len(line)
+	dropped = lineCount{q.droppedLines.total - q.reportedDrops.total, q.droppedLines.audit - q.reportedDrops.audit}
+	q.reportedDrops = q.droppedLines
+	if len(q.queuedLines) > 0 {
+		line = q.queuedLines[0]
+		q.queuedLines[0] = nil
+		q.queuedLines = q.queuedLines[1:]
+		q.queuedBytes -= len(line)
 	}
 	return line, dropped
 }
 
-// QueueOf returns the queue to which a logger writes, or nil.
-func QueueOf(log *slog.Logger) *LogQueue {
+// QueueFromLogger returns the queue to which a logger writes, or nil.
+func QueueFromLogger(log *slog.Logger) *LogQueue {
 	h, _ := log.Handler().(queueHandler)
 	return h.queue
 }
 
-// Dropped returns how many lines the queue has dropped.
-func (q *LogQueue) Dropped() int64 {
+// DroppedLineCount returns how many lines the queue has dropped.
+func (q *LogQueue) DroppedLineCount() int64 {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return q.dropped.all
+	return q.droppedLines.total
 }
 
 // queueWriter adds either audit lines or other lines to a queue.
 type queueWriter struct {
-	queue *LogQueue
-	audit bool
+	queue   *LogQueue
+	isAudit bool
 }
 
 // Write queues a line, or drops it.
@@ -135,15 +135,15 @@ func (w queueWriter) Write(line []byte) (int, error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	switch {
-	case q.bytes < maxQueuedBytes, w.audit && q.bytes < maxAuditBytes:
-		q.lines = append(q.lines, append([]byte{}, line...))
-		q.bytes += len(line)
-		q.changed.Signal()
-	case w.audit:
-		q.dropped.audit++
+	case q.queuedBytes < maxQueuedBytes, w.isAudit && q.queuedBytes < maxQueuedAuditBytes:
+		q.queuedLines = append(q.queuedLines, append([]byte{}, line...))
+		q.queuedBytes += len(line)
+		q.stateChanged.Signal()
+	case w.isAudit:
+		q.droppedLines.audit++
 		fallthrough
 	default:
-		q.dropped.all++
+		q.droppedLines.total++
 	}
 	return len(line), nil
 }
@@ -151,21 +151,21 @@ func (w queueWriter) Write(line []byte) (int, error) {
 // queueHandler passes audit lines to one handler, and other lines to the embedded one.
 type queueHandler struct {
 	slog.Handler
-	audit slog.Handler
-	queue *LogQueue
+	auditHandler slog.Handler
+	queue        *LogQueue
 }
 
 func (h queueHandler) Handle(ctx context.Context, r slog.Record) error {
 	if r.Message == AuditMessage {
-		return h.audit.Handle(ctx, r)
+		return h.auditHandler.Handle(ctx, r)
 	}
 	return h.Handler.Handle(ctx, r)
 }
 
 func (h queueHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return queueHandler{h.Handler.WithAttrs(attrs), h.audit.WithAttrs(attrs), h.queue}
+	return queueHandler{h.Handler.WithAttrs(attrs), h.auditHandler.WithAttrs(attrs), h.queue}
 }
 
 func (h queueHandler) WithGroup(name string) slog.Handler {
-	return queueHandler{h.Handler.WithGroup(name), h.audit.WithGroup(name), h.queue}
+	return queueHandler{h.Handler.WithGroup(name), h.auditHandler.WithGroup(name), h.queue}
 }

@@ -12,21 +12,21 @@ import (
 
 // blockedWriter blocks every write until its channel named open is closed.
 type blockedWriter struct {
-	open chan struct{}
+	unblock chan struct{}
 	bytes.Buffer
 }
 
 func (w *blockedWriter) Write(p []byte) (int, error) {
-	<-w.open
+	<-w.unblock
 	return w.Buffer.Write(p)
 }
 
-func textFormat(w io.Writer) slog.Handler { return slog.NewTextHandler(w, nil) }
+func newTextHandler(w io.Writer) slog.Handler { return slog.NewTextHandler(w, nil) }
 
-func TestABlockedLogDropsAndCountsLines(t *testing.T) {
+func TestLogQueue_DropsAndCountsLinesWhileWriterBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := &blockedWriter{open: make(chan struct{})}
-		q := NewLogQueue(w, textFormat)
+		w := &blockedWriter{unblock: make(chan struct{})}
+		q := NewLogQueue(w, newTextHandler)
 		log, padding := q.Logger().With("part", "test"), strings.Repeat("x", 1<<20)
 		const lines, auditLines = 10, 40
 		log.Info("first")
@@ -37,7 +37,7 @@ func TestABlockedLogDropsAndCountsLines(t *testing.T) {
 		for i := range auditLines {
 			log.Info(AuditMessage, "number", i, "padding", padding)
 		}
-		close(w.open)
+		close(w.unblock)
 		q.Close()
 
 		text := strings.ReplaceAll(w.String(), padding, "")
@@ -49,17 +49,17 @@ func TestABlockedLogDropsAndCountsLines(t *testing.T) {
 		if want := fmt.Sprintf("lines=%d audit_lines=%d\n", dropped, auditLines-audit); !strings.Contains(text, want) {
 			t.Errorf("the log lacks %q:\n%s", want, text)
 		}
-		if got := QueueOf(log).Dropped(); got != int64(dropped) {
+		if got := QueueFromLogger(log).DroppedLineCount(); got != int64(dropped) {
 			t.Errorf("the queue counts %d dropped lines, want %d", got, dropped)
 		}
 	})
 }
 
-func TestCloseDoesNotWaitForABlockedLog(t *testing.T) {
+func TestLogQueue_CloseDoesNotWaitForBlockedWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := &blockedWriter{open: make(chan struct{})}
-		defer close(w.open)
-		q := NewLogQueue(w, textFormat)
+		w := &blockedWriter{unblock: make(chan struct{})}
+		defer close(w.unblock)
+		q := NewLogQueue(w, newTextHandler)
 		q.Logger().Info("stuck")
 		q.Close()
 	})

@@ -10,9 +10,9 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
-// Addresses are the HOST:PORT addresses to listen on. Port 0 picks a free port. An empty
+// ListenAddresses are the HOST:PORT addresses to listen on. Port 0 picks a free port. An empty
 // address disables the endpoint.
-type Addresses struct {
+type ListenAddresses struct {
 	// Metrics is the address that serves /metrics. If the process has a certificate, the endpoint uses HTTPS and
 	// requires a client certificate from the cluster's CA. Otherwise it uses HTTP.
 	Metrics string
@@ -22,23 +22,23 @@ type Addresses struct {
 
 // Check validates the addresses. Unless insecure is set, it rejects an address that other
 // machines could read without authentication.
-func (a Addresses) Check(hasTLS, insecure bool) error {
+func (a ListenAddresses) Check(hasTLS, insecure bool) error {
 	var errs []error
-	for _, at := range []struct {
+	for _, endpoint := range []struct {
 		flag, address, exposes, fix string
 		safe                        bool
 	}{
 		{"--metrics", a.Metrics, "the cluster's metrics", "give --tls-cert, --tls-key and --tls-ca, or listen on 127.0.0.1", hasTLS},
 		{"--pprof", a.Profiles, "the process's profiles and slow it down", "listen on 127.0.0.1", false},
 	} {
-		if at.address == "" {
+		if endpoint.address == "" {
 			continue
 		}
-		if _, _, err := net.SplitHostPort(at.address); err != nil {
-			errs = append(errs, fmt.Errorf("%s is %q; it must be HOST:PORT, an IPv6 address in brackets", at.flag, at.address))
-		} else if !at.safe && !insecure && !identity.IsLocal(at.address) {
+		if _, _, err := net.SplitHostPort(endpoint.address); err != nil {
+			errs = append(errs, fmt.Errorf("%s is %q; it must be HOST:PORT, an IPv6 address in brackets", endpoint.flag, endpoint.address))
+		} else if !endpoint.safe && !insecure && !identity.IsLoopbackAddress(endpoint.address) {
 			errs = append(errs, fmt.Errorf("%s %s lets anyone who can reach it read %s: %s, or accept the risk with --insecure",
-				at.flag, at.address, at.exposes, at.fix))
+				endpoint.flag, endpoint.address, endpoint.exposes, endpoint.fix))
 		}
 	}
 	return errors.Join(errs...)

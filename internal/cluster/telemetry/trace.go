@@ -25,18 +25,18 @@ func StartChildSpan(ctx context.Context, name string, attributes ...attribute.Ke
 	return StartSpan(ctx, name, attributes...)
 }
 
-// Header is the W3C Trace Context header that identifies a span.
-const Header = "traceparent"
+// TraceParentHeader is the W3C Trace Context header that identifies a span.
+const TraceParentHeader = "traceparent"
 
 // TraceParent returns the Header value for the span in ctx, or "" if there is none.
 func TraceParent(ctx context.Context) string {
 	carrier := propagation.MapCarrier{}
 	propagation.TraceContext{}.Inject(ctx, carrier)
-	return carrier[Header]
+	return carrier[TraceParentHeader]
 }
 
 // WithTraceParent returns a context with the remote span that a Header value identifies. It returns ctx if the
 // value is empty or invalid.
 func WithTraceParent(ctx context.Context, parent string) context.Context {
-	return propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{Header: parent})
+	return propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{TraceParentHeader: parent})
 }

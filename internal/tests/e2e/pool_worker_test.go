@@ -31,9 +31,9 @@ func withKeys(t *testing.T) *world {
 // writeToken writes a token for workers to the file "token".
 func (w *world) writeToken(gossip string, servers ...string) {
 	w.Helper()
-	token, err := identity.NewToken(identity.AuthorityIn(w.path("pki")), identity.TokenSpec{
-		Name: "t", Roles: []identity.Role{identity.Worker}, Valid: time.Hour, GossipKeys: []byte(w.read("pki/gossip.key")),
-		Addresses: identity.Addresses{Servers: servers, Gossip: []string{gossip}},
+	token, err := identity.NewToken(identity.CAFilesIn(w.path("pki")), identity.TokenSpec{
+		Name: "t", Roles: []identity.Role{identity.Worker}, Validity: time.Hour, GossipKeys: []byte(w.read("pki/gossip.key")),
+		Addresses: identity.CoordinatorAddresses{Servers: servers, Gossip: []string{gossip}},
 	})
 	if err != nil {
 		w.Fatal(err)

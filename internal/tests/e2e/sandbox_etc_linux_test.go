@@ -74,9 +74,9 @@ func TestAWorkerRefusesASandboxThatShowsItsTokenOrConfig(t *testing.T) {
 	if exec.Command("bwrap", "--unshare-pid", "--ro-bind", "/", "/", "true").Run() != nil {
 		t.Skip("SKIPPED: bubblewrap doesn't work here")
 	}
-	must.OK(t, identity.MakeCA(w.path("pki"), 2*time.Hour))
-	spec := identity.TokenSpec{Name: "t", Roles: []identity.Role{identity.Worker}, Valid: time.Hour}
-	w.write("data/token", must.Get(identity.NewToken(identity.AuthorityIn(w.path("pki")), spec)))
+	must.OK(t, identity.CreateCA(w.path("pki"), 2*time.Hour))
+	spec := identity.TokenSpec{Name: "t", Roles: []identity.Role{identity.Worker}, Validity: time.Hour}
+	w.write("data/token", must.Get(identity.NewToken(identity.CAFilesIn(w.path("pki")), spec)))
 	got := w.run("worker", "--join", "127.0.0.1:1", "--token", "data/token", "--config", "data/config.yaml",
 		"--data-root", "data", "--allow-command", "cat")
 	w.want(got, 2, "", "(--token)", "(--config)")

@@ -26,11 +26,11 @@ import (
 
 // The limits on clients.
 const (
-	maxReaders     = 16 // the limit on concurrent requests to one address
-	maxHandshakes  = 32 // the limit on connections to one address that have sent no request yet
-	maxHeaderBytes = 16 << 10
-	readTimeout    = 5 * time.Second
-	idleTimeout    = 2 * time.Minute
+	maxConcurrentRequests = 16 // the limit on concurrent requests to one address
+	maxPendingHandshakes  = 32 // the limit on connections to one address that have sent no request yet
+	maxHeaderBytes        = 16 << 10
+	readTimeout           = 5 * time.Second
+	idleTimeout           = 2 * time.Minute
 	// writeTimeout limits the time for writing a response. Package pprof extends it by the requested duration of a
 	// profile.
 	writeTimeout = 10 * time.Second
@@ -38,17 +38,17 @@ const (
 
 // Server serves metrics and profiles.
 type Server struct {
-	addresses         telemetry.Addresses
-	log               *slog.Logger
-	metrics, profiles net.Listener // nil if disabled
+	addresses                         telemetry.ListenAddresses
+	log                               *slog.Logger
+	metricsListener, profilesListener net.Listener // nil if disabled
 }
 
 // Listen binds the addresses, which must have passed their Check.
-func Listen(a telemetry.Addresses, log *slog.Logger) (*Server, error) {
+func Listen(a telemetry.ListenAddresses, log *slog.Logger) (*Server, error) {
 	s := &Server{addresses: a, log: log}
 	var errMetrics, errProfiles error
-	s.metrics, errMetrics = listen("--metrics", a.Metrics)
-	s.profiles, errProfiles = listen("--pprof", a.Profiles)
+	s.metricsListener, errMetrics = listenIfEnabled("--metrics", a.Metrics)
+	s.profilesListener, errProfiles = listenIfEnabled("--pprof", a.Profiles)
 	if err := errors.Join(errMetrics, errProfiles); err != nil {
 		s.Close()
 		return nil, err
@@ -56,7 +56,7 @@ func Listen(a telemetry.Addresses, log *slog.Logger) (*Server, error) {
 	return s, nil
 }
 
-func listen(flag, address string) (net.Listener, error) {
+func listenIfEnabled(flag, address string) (net.Listener, error) {
 	if address == "" {
 		return nil, nil
 	}
@@ -69,7 +69,7 @@ func listen(flag, address string) (net.Listener, error) {
 
 // Close closes the listeners.
 func (s *Server) Close() {
-	for _, listener := range []net.Listener{s.metrics, s.profiles} {
+	for _, listener := range []net.Listener{s.metricsListener, s.profilesListener} {
 		if listener != nil {
 			listener.Close()
 		}
@@ -77,12 +77,12 @@ func (s *Server) Close() {
 }
 
 // MetricsAddr returns the bound HOST:PORT of the metrics, or "" if they are disabled.
-func (s *Server) MetricsAddr() string { return addressOf(s.metrics) }
+func (s *Server) MetricsAddr() string { return listenerAddress(s.metricsListener) }
 
 // ProfilesAddr returns the bound HOST:PORT of the profiles, or "" if they are disabled.
-func (s *Server) ProfilesAddr() string { return addressOf(s.profiles) }
+func (s *Server) ProfilesAddr() string { return listenerAddress(s.profilesListener) }
 
-func addressOf(l net.Listener) string {
+func listenerAddress(l net.Listener) string {
 	if l == nil {
 		return ""
 	}
@@ -96,11 +96,11 @@ func (s *Server) Run(ctx context.Context, reloader *identity.Reloader, metrics .
 		s.log.Warn("metrics or profiles are served without authentication (--insecure)", "metrics", s.MetricsAddr(), "pprof", s.ProfilesAddr())
 	}
 	var serving errgroup.Group
-	if s.metrics != nil {
-		serving.Go(func() error { return s.serve(ctx, s.metrics, reloader, s.metricsHandler(reloader, metrics)) })
+	if s.metricsListener != nil {
+		serving.Go(func() error { return s.serve(ctx, s.metricsListener, reloader, s.metricsHandler(reloader, metrics)) })
 	}
-	if s.profiles != nil {
-		serving.Go(func() error { return s.serve(ctx, s.profiles, nil, profilesHandler()) })
+	if s.profilesListener != nil {
+		serving.Go(func() error { return s.serve(ctx, s.profilesListener, nil, profilesHandler()) })
 	}
 	err := serving.Wait()
 	<-ctx.Done()
@@ -108,11 +108,11 @@ func (s *Server) Run(ctx context.Context, reloader *identity.Reloader, metrics .
 }
 
 // serve serves HTTPS with the certificate that reloader holds, or plain HTTP if reloader is nil.
-func (s *Server) serve(ctx context.Context, at net.Listener, reloader *identity.Reloader, handler http.Handler) error {
-	limited := connlimit.Listen(at, maxHandshakes, maxReaders, s.log)
-	at = limited
+func (s *Server) serve(ctx context.Context, listener net.Listener, reloader *identity.Reloader, handler http.Handler) error {
+	limited := connlimit.Listen(listener, maxPendingHandshakes, maxConcurrentRequests, s.log)
+	listener = limited
 	if reloader != nil {
-		at = tls.NewListener(at, reloader.Server())
+		listener = tls.NewListener(listener, reloader.ServerTLSConfig())
 	}
 	server := &http.Server{
 		Handler: handler, ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout, MaxHeaderBytes: maxHeaderBytes,
@@ -121,7 +121,7 @@ func (s *Server) serve(ctx context.Context, at net.Listener, reloader *identity.
 		ConnState: func(c net.Conn, state http.ConnState) {
 			switch state {
 			case http.StateActive:
-				limited.Admit(c.RemoteAddr(), connlimit.Host(c.RemoteAddr()), maxReaders)
+				limited.Admit(c.RemoteAddr(), connlimit.Host(c.RemoteAddr()), maxConcurrentRequests)
 			case http.StateClosed:
 				limited.Closed(c.RemoteAddr())
 			}
@@ -130,31 +130,31 @@ func (s *Server) serve(ctx context.Context, at net.Listener, reloader *identity.
 	// Force a new handshake for each request, so that the client's certificate is checked every time.
 	server.SetKeepAlivesEnabled(false)
 	defer context.AfterFunc(ctx, func() { server.Close() })()
-	if err := server.Serve(at); !errors.Is(err, http.ErrServerClosed) {
+	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
 		return err
 	}
 	return nil
 }
 
 // metricsHandler serves the given metrics and the standard metrics of a process.
-func (s *Server) metricsHandler(reloader *identity.Reloader, given []prometheus.Collector) http.Handler {
+func (s *Server) metricsHandler(reloader *identity.Reloader, extraCollectors []prometheus.Collector) http.Handler {
 	registry := prometheus.NewRegistry()
-	registry.MustRegister(given...)
+	registry.MustRegister(extraCollectors...)
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	if reloader != nil {
 		registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "millrace_certificate_expiry_timestamp_seconds", Help: "When the process's own certificate expires, in seconds since 1970.",
-		}, func() float64 { return float64(reloader.Expires().Unix()) }))
+		}, func() float64 { return float64(reloader.ExpiresAt().Unix()) }))
 	}
-	if queue := telemetry.QueueOf(s.log); queue != nil {
+	if queue := telemetry.QueueFromLogger(s.log); queue != nil {
 		registry.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
 			Name: "millrace_log_lines_dropped_total", Help: "Log lines that were dropped, because the log's reader was too slow.",
-		}, func() float64 { return float64(queue.Dropped()) }))
+		}, func() float64 { return float64(queue.DroppedLineCount()) }))
 	}
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
 	if reloader != nil {
-		return reloader.Bans().Guard(mux)
+		return reloader.Bans().RejectBannedPeers(mux)
 	}
 	return mux
 }

@@ -14,13 +14,13 @@ import (
 	sdktrace "go.opentelemetry.io/otel/sdk/trace"
 )
 
-// flushTimeout is how long an exiting process waits for its last spans to be sent.
-const flushTimeout = 2 * time.Second
+// spanFlushTimeout is how long an exiting process waits for its last spans to be sent.
+const spanFlushTimeout = 2 * time.Second
 
-// SendTraces exports the process's spans over OTLP/gRPC, as configured by OpenTelemetry's
+// StartTraceExporter exports the process's spans over OTLP/gRPC, as configured by OpenTelemetry's
 // environment variables (OTEL_EXPORTER_OTLP_ENDPOINT and others). Without an endpoint, tracing
 // is off. Call flush before the process exits.
-func SendTraces(service, version string, log *slog.Logger) (flush func(), err error) {
+func StartTraceExporter(service, version string, log *slog.Logger) (flush func(), err error) {
 	if os.Getenv("OTEL_EXPORTER_OTLP_ENDPOINT")+os.Getenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") == "" ||
 		os.Getenv("OTEL_SDK_DISABLED") == "true" || os.Getenv("OTEL_TRACES_EXPORTER") == "none" {
 		return func() {}, nil
@@ -39,7 +39,7 @@ func SendTraces(service, version string, log *slog.Logger) (flush func(), err er
 	provider := sdktrace.NewTracerProvider(sdktrace.WithBatcher(exporter), sdktrace.WithResource(process))
 	otel.SetTracerProvider(provider)
 	return func() {
-		ctx, cancel := context.WithTimeout(context.Background(), flushTimeout)
+		ctx, cancel := context.WithTimeout(context.Background(), spanFlushTimeout)
 		defer cancel()
 		if err := provider.Shutdown(ctx); err != nil {
 			otel.Handle(err)

@@ -12,47 +12,47 @@ import (
 // CheckExposure checks that a Coordinator or Worker can safely listen on the given "host:port" addresses. That
 // requires loopback addresses, or both TLS and a gossip key. If insecure is true, the risk is accepted. The error
 // describes the risk and the flags that remove it.
-func CheckExposure(role Role, hasTLS, hasKey, insecure bool, addresses ...string) error {
+func CheckExposure(role Role, hasTLS, hasGossipKey, insecure bool, addresses ...string) error {
 	for _, listen := range addresses {
 		if _, _, err := net.SplitHostPort(listen); err != nil {
 			return fmt.Errorf("%q is not HOST:PORT (an IPv6 address goes in brackets)", listen)
 		}
 	}
-	risks := Exposure(role, hasTLS, hasKey, addresses...)
+	risks := ExposureWarning(role, hasTLS, hasGossipKey, addresses...)
 	if insecure || risks == "" {
 		return nil
 	}
-	var fix []string
+	var remedies []string
 	if !hasTLS {
-		fix = append(fix, "--tls-cert, --tls-key and --tls-ca (millrace admin certs makes them)")
+		remedies = append(remedies, "--tls-cert, --tls-key and --tls-ca (millrace admin certs makes them)")
 		if role == Worker {
-			fix[0] = "a --token (millrace admin token create makes it), or " + fix[0]
+			remedies[0] = "a --token (millrace admin token create makes it), or " + remedies[0]
 		} else {
-			fix[0] = "--pki, or " + fix[0]
+			remedies[0] = "--pki, or " + remedies[0]
 		}
 	}
-	if !hasKey {
-		fix = append(fix, "--gossip-key-file")
+	if !hasGossipKey {
+		remedies = append(remedies, "--gossip-key-file")
 	}
 	instead := "listen"
 	if role == Worker {
 		instead = "join a cluster"
 	}
-	return fmt.Errorf("%s: give %s, or %s on 127.0.0.1, or accept the risk with --insecure", risks, strings.Join(fix, " and "), instead)
+	return fmt.Errorf("%s: give %s, or %s on 127.0.0.1, or accept the risk with --insecure", risks, strings.Join(remedies, " and "), instead)
 }
 
-// Exposure describes what an attacker could do at the first address that isn't loopback. It returns "" if all
+// ExposureWarning describes what an attacker could do at the first address that isn't loopback. It returns "" if all
 // addresses are loopback, or if both TLS and a gossip key are in use.
-func Exposure(role Role, hasTLS, hasKey bool, addresses ...string) string {
-	i := slices.IndexFunc(addresses, func(listen string) bool { return !isLoopback(hostOf(listen)) })
-	if hasTLS && hasKey || i < 0 {
+func ExposureWarning(role Role, hasTLS, hasGossipKey bool, addresses ...string) string {
+	i := slices.IndexFunc(addresses, func(listen string) bool { return !isLoopbackHost(hostFromAddress(listen)) })
+	if hasTLS && hasGossipKey || i < 0 {
 		return ""
 	}
 	subject := "listening on " + addresses[i]
 	withoutTLS := "act as a client or a worker: submit jobs, which run programs and read files, and read their results"
 	withoutKey := "join the cluster's gossip and impersonate any worker"
 	if role == Worker {
-		subject = "a worker on " + cmp.Or(hostOf(addresses[i]), "all addresses")
+		subject = "a worker on " + cmp.Or(hostFromAddress(addresses[i]), "all addresses")
 		withoutTLS = "impersonate a coordinator, and make workers run programs and read and write files"
 		withoutKey = "join the cluster's gossip and impersonate any member"
 	}
@@ -60,25 +60,25 @@ func Exposure(role Role, hasTLS, hasKey bool, addresses ...string) string {
 	if !hasTLS {
 		risks = append(risks, withoutTLS)
 	}
-	if !hasKey {
+	if !hasGossipKey {
 		risks = append(risks, withoutKey)
 	}
 	return fmt.Sprintf("%s lets anyone who can reach it %s", subject, strings.Join(risks, ", and "))
 }
 
-func hostOf(listen string) string {
-	host, _, _ := net.SplitHostPort(listen)
+func hostFromAddress(address string) string {
+	host, _, _ := net.SplitHostPort(address)
 	return host
 }
 
-// IsLocal reports whether a "host:port" address is loopback. Given a comma-separated list, it checks only the
+// IsLoopbackAddress reports whether a "host:port" address is loopback. Given a comma-separated list, it checks only the
 // first address.
-func IsLocal(addresses string) bool {
+func IsLoopbackAddress(addresses string) bool {
 	first, _, _ := strings.Cut(addresses, ",")
-	return isLoopback(hostOf(first))
+	return isLoopbackHost(hostFromAddress(first))
 }
 
-func isLoopback(host string) bool {
+func isLoopbackHost(host string) bool {
 	a, err := netip.ParseAddr(host)
 	return host == "localhost" || err == nil && a.Unmap().IsLoopback()
 }

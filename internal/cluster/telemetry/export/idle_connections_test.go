@@ -7,12 +7,12 @@ import (
 	"time"
 )
 
-func TestIdleConnectionsLockNoReaderOut(t *testing.T) {
-	s := serve(t, nil)
+func TestServer_IdleConnectionsDoNotBlockRequests(t *testing.T) {
+	s := startServer(t, nil)
 	for address, path := range map[string]string{s.MetricsAddr(): "/metrics", s.ProfilesAddr(): "/debug/pprof/"} {
 		// Open many idle connections. If a reader had to queue behind them, it would wait 50 s for them to time
 		// out.
-		for range 10 * maxReaders {
+		for range 10 * maxConcurrentRequests {
 			idle, err := net.Dial("tcp", address)
 			if err != nil {
 				t.Fatal(err)

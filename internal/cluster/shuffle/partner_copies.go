@@ -18,7 +18,7 @@ import (
 )
 
 // This file has both ends of an output's second copy: the producer sends it (copySender), and the partner receives it
-// (copyService). If either worker is lost, the other one uploads the output (Server.Repair).
+// (copyService). If either worker is lost, the other one uploads the output (Server.RepairOutputs).
 
 const (
 	copyChunkBytes = 256 << 10
@@ -29,26 +29,26 @@ const (
 )
 
 // copyStallTimeout is how long a partner may accept no data. Keepalive doesn't detect a stuck disk, because the partner
-// still answers pings. The timeout exceeds askWithin, so that a coordinator's outage isn't blamed on the partner.
+// still answers pings. The timeout exceeds authorizationTimeout, so that a coordinator's outage isn't blamed on the partner.
 var copyStallTimeout = 30 * time.Second
 
 // copySender sends a file to the partner while the file is being written. It reads from the disk, so that a slow
 // partner neither stalls the query nor makes the producer buffer its output.
 type copySender struct {
-	sizes  chan int64 // the file's latest size; closed only if the file is complete
-	result chan error
-	stall  *time.Timer // runs while send waits for the partner
+	sizeUpdates chan int64 // the file's latest size; closed only if the file is complete
+	result      chan error
+	stallTimer  *time.Timer // runs while send waits for the partner
 }
 
-// startCopy starts to send a file. If ctx ends before finish is called, the partner discards what it has received.
-func startCopy(ctx context.Context, partner *peer, object string, disk io.ReaderAt) *copySender {
-	c := &copySender{sizes: make(chan int64, 1), result: make(chan error, 1)}
+// startCopySender starts to send a file. If ctx ends before finish is called, the partner discards what it has received.
+func startCopySender(ctx context.Context, partner *peerConn, object string, disk io.ReaderAt) *copySender {
+	c := &copySender{sizeUpdates: make(chan int64, 1), result: make(chan error, 1)}
 	go func() {
 		ctx, cancel := context.WithCancelCause(ctx)
 		defer cancel(nil)
-		c.stall = time.AfterFunc(copyStallTimeout, func() { cancel(errNoConnection) })
-		defer c.stall.Stop()
-		err := c.send(ctx, partner, object, disk)
+		c.stallTimer = time.AfterFunc(copyStallTimeout, func() { cancel(errNoConnection) })
+		defer c.stallTimer.Stop()
+		err := c.streamToPartner(ctx, partner, object, disk)
 		if err != nil && ctx.Err() != nil {
 			err = context.Cause(ctx)
 		}
@@ -57,22 +57,22 @@ func startCopy(ctx context.Context, partner *peer, object string, disk io.Reader
 	return c
 }
 
-// setSize reports that the file has grown. It never blocks.
-func (c *copySender) setSize(size int64) {
+// notifyFileSize reports that the file has grown. It never blocks.
+func (c *copySender) notifyFileSize(size int64) {
 	select {
-	case <-c.sizes:
+	case <-c.sizeUpdates:
 	default:
 	}
-	c.sizes <- size
+	c.sizeUpdates <- size
 }
 
 // finish declares the file complete, and waits until the partner has all of it.
 func (c *copySender) finish() error {
-	close(c.sizes)
+	close(c.sizeUpdates)
 	return <-c.result
 }
 
-func (c *copySender) send(ctx context.Context, partner *peer, object string, disk io.ReaderAt) error {
+func (c *copySender) streamToPartner(ctx context.Context, partner *peerConn, object string, disk io.ReaderAt) error {
 	if err := partner.awaitConnection(ctx); err != nil {
 		return err
 	}
@@ -85,9 +85,9 @@ func (c *copySender) send(ctx context.Context, partner *peer, object string, dis
 	chunk := make([]byte, copyChunkBytes)
 	var sent, size int64
 	for isGrowing := true; isGrowing; {
-		c.stall.Stop()
+		c.stallTimer.Stop()
 		select {
-		case size, isGrowing = <-c.sizes:
+		case size, isGrowing = <-c.sizeUpdates:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -96,7 +96,7 @@ func (c *copySender) send(ctx context.Context, partner *peer, object string, dis
 			if _, err := disk.ReadAt(request.Data, sent); err != nil {
 				return err
 			}
-			c.stall.Reset(copyStallTimeout)
+			c.stallTimer.Reset(copyStallTimeout)
 			if err := stream.Send(request); err != nil {
 				return errors.Join(err, stream.RecvMsg(&workpb.CreateObjectResponse{}))
 			}
@@ -104,28 +104,28 @@ func (c *copySender) send(ctx context.Context, partner *peer, object string, dis
 			request = &workpb.CreateObjectRequest{}
 		}
 	}
-	c.stall.Reset(copyStallTimeout)
+	c.stallTimer.Reset(copyStallTimeout)
 	_, err = stream.CloseAndRecv()
 	return err
 }
 
 // AcceptCopies opens the port, and lets the producers of a job write their second copies to this worker.
-func (s *Server) AcceptCopies(job uint64) {
+func (s *Server) AcceptCopies(jobID uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.partnerJobs[job] = true
-	s.ensurePort()
+	s.jobsAcceptingCopies[jobID] = true
+	s.ensurePortOpen()
 }
 
 // StopAcceptingCopies undoes AcceptCopies, and returns the job's copies for the caller to drop. This can't wait for
 // EndJob, because by then other workers may have sent the copies of a retry.
-func (s *Server) StopAcceptingCopies(job uint64) (objects []string) {
+func (s *Server) StopAcceptingCopies(jobID uint64) (objects []string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	delete(s.partnerJobs, job)
-	s.closeIdlePort()
-	for object, f := range s.files {
-		if f.isCopy && output.JobOf(object) == job {
+	delete(s.jobsAcceptingCopies, jobID)
+	s.closePortIfIdle()
+	for object, f := range s.filesByObject {
+		if f.isPartnerCopy && output.JobOf(object) == jobID {
 			objects = append(objects, object)
 		}
 	}
@@ -141,7 +141,7 @@ type copyService struct {
 // CreateObject receives a copy, and acknowledges it once it can be read.
 func (c copyService) CreateObject(stream workpb.StoreService_CreateObjectServer) error {
 	s := c.server
-	if err := identity.Require(stream.Context(), identity.Worker); err != nil {
+	if err := identity.RequireRole(stream.Context(), identity.Worker); err != nil {
 		return err
 	}
 	first, err := stream.Recv()
@@ -153,18 +153,18 @@ func (c copyService) CreateObject(stream workpb.StoreService_CreateObjectServer)
 	if object != output.Name(lease.GetRange(), lease.GetFence()) {
 		return status.Error(codes.PermissionDenied, "a worker may write only the output of its own lease")
 	}
-	if err := s.checkLease(stream.Context(), object, lease); err != nil {
+	if err := s.verifyLeaseWithCoordinator(stream.Context(), object, lease); err != nil {
 		return err
 	}
 
-	claim := &workpb.LeaseProof{Worker: s.config.Worker, Range: lease.GetRange()}
-	w, err := s.createFile(&file{object: object, lease: claim, isCopy: true})
+	uploadLease := &workpb.LeaseProof{Worker: s.config.WorkerName, Range: lease.GetRange()}
+	w, err := s.createFile(&outputFile{objectName: object, uploadLease: uploadLease, isPartnerCopy: true})
 	if err != nil {
 		return err
 	}
-	defer w.disk.Close()
+	defer w.diskFile.Close()
 	if err := w.receiveCopy(first.GetData(), stream); err != nil {
-		s.Drop(object)
+		s.DropOutputs(object)
 		return err
 	}
 	return stream.SendAndClose(&workpb.CreateObjectResponse{})
@@ -173,12 +173,12 @@ func (c copyService) CreateObject(stream workpb.StoreService_CreateObjectServer)
 // receiveCopy writes a first chunk and the rest of its stream. It keeps the file only if the stream ends cleanly.
 func (w *fileWriter) receiveCopy(chunk []byte, stream workpb.StoreService_CreateObjectServer) error {
 	for {
-		if err := w.append(chunk); err != nil {
+		if err := w.appendChunk(chunk); err != nil {
 			return err
 		}
 		next, err := stream.Recv()
 		if err == io.EOF {
-			return w.server.keep(w.file)
+			return w.server.commitFile(w.file)
 		}
 		if err != nil {
 			return err
@@ -187,11 +187,11 @@ func (w *fileWriter) receiveCopy(chunk []byte, stream workpb.StoreService_Create
 	}
 }
 
-// Repair uploads outputs whose other copy is lost, and keeps serving them. It tries until each output is in the store
+// RepairOutputs uploads outputs whose other copy is lost, and keeps serving them. It tries until each output is in the store
 // or no longer needed, or until ctx ends.
-func (s *Server) Repair(ctx context.Context, objects []string) {
+func (s *Server) RepairOutputs(ctx context.Context, objects []string) {
 	for {
-		err := s.tryRepair(ctx, objects)
+		err := s.tryRepairOutputs(ctx, objects)
 		if err == nil || ctx.Err() != nil {
 			return
 		}
@@ -204,18 +204,18 @@ func (s *Server) Repair(ctx context.Context, objects []string) {
 	}
 }
 
-func (s *Server) tryRepair(ctx context.Context, objects []string) error {
-	s.repairing.Lock()
-	defer s.repairing.Unlock()
+func (s *Server) tryRepairOutputs(ctx context.Context, objects []string) error {
+	s.repairMu.Lock()
+	defer s.repairMu.Unlock()
 	var group errgroup.Group
-	group.SetLimit(uploads)
+	group.SetLimit(maxConcurrentUploads)
 	for _, object := range objects {
-		f := s.wholeFile(object)
+		f := s.completeFile(object)
 		if f == nil {
 			continue
 		}
 		group.Go(func() error {
-			err := s.upload(ctx, f)
+			err := s.uploadIfMissing(ctx, f)
 			if errors.Is(err, fs.ErrPermission) { // the job no longer needs the output
 				return nil
 			}

@@ -10,13 +10,13 @@ import (
 
 // Incoming connections are limited even for a caller without the key. Memberlist reads from a connection first,
 // and checks the key later. The test imitates those reads.
-func TestIncomingStreamsAreLimited(t *testing.T) {
+func TestTransport_LimitsIncomingStreamCountAndSize(t *testing.T) {
 	host := netip.MustParseAddr("127.0.0.1")
-	ports, err := bindPorts(netip.AddrPortFrom(host, 0))
+	ports, err := bindTCPAndUDP(netip.AddrPortFrom(host, 0))
 	if err != nil {
 		t.Fatal(err)
 	}
-	transport, port := newTransport(t.Context(), ports, false, testLog(t, nil)), ports.number()
+	transport, port := newTransport(t.Context(), ports, false, newTestLogger(t, nil)), ports.port()
 	defer transport.Shutdown()
 	call := func(bytes int64) (net.Conn, error) {
 		caller, err := net.Dial("tcp", netip.AddrPortFrom(host, port).String())
@@ -29,7 +29,7 @@ func TestIncomingStreamsAreLimited(t *testing.T) {
 		_, err = io.CopyN(io.Discard, accepted, bytes)
 		return accepted, err
 	}
-	for _, c := range []struct{ calls, bytes, most int64 }{{30, 2 * smallStreamBytes, maxLargeStreams}, {maxStreams + 10, 1, maxStreams}} {
+	for _, c := range []struct{ calls, bytes, most int64 }{{30, 2 * maxSmallStreamBytes, maxLargeStreams}, {maxIncomingStreams + 10, 1, maxIncomingStreams}} {
 		conns, open := make([]net.Conn, c.calls), int64(0)
 		for i := range conns {
 			if conns[i], err = call(c.bytes); err != nil {

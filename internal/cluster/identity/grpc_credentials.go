@@ -19,12 +19,12 @@ import (
 // ServerCredentials wraps the TLS configuration from k.Server as gRPC credentials. Rejected connections are logged
 // with the reason. A plaintext client gets an error that explains how to use TLS.
 func (r *Reloader) ServerCredentials() credentials.TransportCredentials {
-	return &serverCredentials{credentials.NewTLS(r.Server()), r}
+	return &serverCredentials{credentials.NewTLS(r.ServerTLSConfig()), r}
 }
 
 // ClientCredentials wraps the TLS configuration from k.Client as gRPC credentials.
-func (r *Reloader) ClientCredentials(want ...Role) credentials.TransportCredentials {
-	return mtls.ClientCredentials(r.Client(want...))
+func (r *Reloader) ClientCredentials(serverRoles ...Role) credentials.TransportCredentials {
+	return mtls.ClientCredentials(r.ClientTLSConfig(serverRoles...))
 }
 
 type serverCredentials struct {
@@ -38,29 +38,29 @@ func (s *serverCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.A
 	if !ok {
 		return s.TransportCredentials.ServerHandshake(c)
 	}
-	p := &peekedConn{TCPConn: tcp, handshaking: true}
-	secured, info, err := s.handshake(p)
-	p.handshaking = false
+	peeked := &peekedConn{TCPConn: tcp, inHandshake: true}
+	secured, info, err := s.handshakeOrRejectPlaintext(peeked)
+	peeked.inHandshake = false
 	if err == nil {
-		secured, err = s.reloader.bans.track(secured, mtls.PeerOf(info.(credentials.TLSInfo).State.PeerCertificates[0]))
+		secured, err = s.reloader.bans.trackConn(secured, mtls.PeerOf(info.(credentials.TLSInfo).State.PeerCertificates[0]))
 	}
 	if err != nil && !errors.Is(err, io.EOF) { // EOF comes from a port scan or a health check, so don't log it
 		s.reloader.logRejection(c.RemoteAddr(), err)
-		lingerClose(tcp)
+		drainAndClose(tcp)
 	}
 	return secured, info, err
 }
 
-func (s *serverCredentials) handshake(p *peekedConn) (net.Conn, credentials.AuthInfo, error) {
+func (s *serverCredentials) handshakeOrRejectPlaintext(p *peekedConn) (net.Conn, credentials.AuthInfo, error) {
 	peeked := make([]byte, len(plaintextPrefix))
 	n, err := io.ReadFull(p.TCPConn, peeked)
 	if err != nil {
 		p.TCPConn.Close()
 		return nil, nil, io.EOF
 	}
-	p.peeked = peeked[:n]
+	p.peekedBytes = peeked[:n]
 	if string(peeked) == plaintextPrefix {
-		rejectPlaintext(p, codes.Unauthenticated, plaintextHint)
+		rejectPlaintext(p, codes.Unauthenticated, tlsRequiredMessage)
 		return nil, nil, errors.New("it does not use TLS")
 	}
 	return s.TransportCredentials.ServerHandshake(p)
@@ -75,15 +75,15 @@ func (s *serverCredentials) Clone() credentials.TransportCredentials {
 // the handshake, so that the client can still receive the reason for a failure.
 type peekedConn struct {
 	*net.TCPConn
-	peeked      []byte
-	handshaking bool // only the handshake's goroutine sets it
+	peekedBytes []byte
+	inHandshake bool // only the handshake's goroutine sets it
 }
 
 // Read returns the peeked bytes first.
 func (p *peekedConn) Read(b []byte) (int, error) {
-	if len(p.peeked) > 0 {
-		n := copy(b, p.peeked)
-		p.peeked = p.peeked[n:]
+	if len(p.peekedBytes) > 0 {
+		n := copy(b, p.peekedBytes)
+		p.peekedBytes = p.peekedBytes[n:]
 		return n, nil
 	}
 	return p.TCPConn.Read(b)
@@ -91,7 +91,7 @@ func (p *peekedConn) Read(b []byte) (int, error) {
 
 // Close closes the connection, except during the handshake.
 func (p *peekedConn) Close() error {
-	if p.handshaking {
+	if p.inHandshake {
 		return nil
 	}
 	return p.TCPConn.Close()
@@ -99,15 +99,15 @@ func (p *peekedConn) Close() error {
 
 // The limits on draining a rejected connection.
 const (
-	lingerTime  = time.Second
-	lingerBytes = 64 << 10
+	lingerTimeout  = time.Second
+	maxLingerBytes = 64 << 10
 )
 
-// lingerClose drains a connection before it closes it. Closing with unread bytes sends a TCP
+// drainAndClose drains a connection before it closes it. Closing with unread bytes sends a TCP
 // reset, which can discard our last message.
-func lingerClose(c *net.TCPConn) {
-	if c.CloseWrite() == nil && c.SetReadDeadline(time.Now().Add(lingerTime)) == nil {
-		io.CopyN(io.Discard, c, lingerBytes) //nolint:errcheck // the connection is closed either way
+func drainAndClose(c *net.TCPConn) {
+	if c.CloseWrite() == nil && c.SetReadDeadline(time.Now().Add(lingerTimeout)) == nil {
+		io.CopyN(io.Discard, c, maxLingerBytes) //nolint:errcheck // the connection is closed either way
 	}
 	c.Close()
 }
@@ -115,8 +115,8 @@ func lingerClose(c *net.TCPConn) {
 const (
 	// plaintextPrefix is the start of an HTTP/2 connection without TLS.
 	plaintextPrefix = "PRI *"
-	// plaintextHint is the error message for a client without TLS.
-	plaintextHint = "this server wants TLS: use a token (millrace login, millrace worker --token), or --pki, or --tls-cert, --tls-key and --tls-ca"
+	// tlsRequiredMessage is the error message for a client without TLS.
+	tlsRequiredMessage = "this server wants TLS: use a token (millrace login, millrace worker --token), or --pki, or --tls-cert, --tls-key and --tls-ca"
 	// maxPlaintextFrames is how many HTTP/2 frames are read while waiting for a plaintext client's first request.
 	maxPlaintextFrames = 20
 	// maxPlaintextFrameBytes limits the size of a plaintext client's frames. It is the lowest limit that HTTP/2
@@ -127,34 +127,34 @@ const (
 // rejectPlaintext answers a plaintext client's first request with a gRPC error, so that the
 // user sees the message instead of a broken connection.
 func rejectPlaintext(c net.Conn, code codes.Code, message string) {
-	if c.SetDeadline(time.Now().Add(lingerTime)) != nil {
+	if c.SetDeadline(time.Now().Add(lingerTimeout)) != nil {
 		return
 	}
 	preface := make([]byte, len(http2.ClientPreface))
 	if _, err := io.ReadFull(c, preface); err != nil {
 		return
 	}
-	f := http2.NewFramer(c, c)
-	f.SetMaxReadFrameSize(maxPlaintextFrameBytes)
-	if f.WriteSettings() != nil {
+	framer := http2.NewFramer(c, c)
+	framer.SetMaxReadFrameSize(maxPlaintextFrameBytes)
+	if framer.WriteSettings() != nil {
 		return
 	}
 	for range maxPlaintextFrames {
-		got, err := f.ReadFrame()
+		frame, err := framer.ReadFrame()
 		if err != nil {
 			return
 		}
-		if call, ok := got.(*http2.HeadersFrame); ok {
-			f.WriteHeaders(http2.HeadersFrameParam{ //nolint:errcheck // the client is rejected either way
-				StreamID: call.StreamID, BlockFragment: plaintextResponse(code, message), EndStream: true, EndHeaders: true,
+		if call, ok := frame.(*http2.HeadersFrame); ok {
+			framer.WriteHeaders(http2.HeadersFrameParam{ //nolint:errcheck // the client is rejected either way
+				StreamID: call.StreamID, BlockFragment: encodeErrorHeaders(code, message), EndStream: true, EndHeaders: true,
 			})
 			return
 		}
 	}
 }
 
-// plaintextResponse returns the header block of a trailers-only gRPC response.
-func plaintextResponse(code codes.Code, message string) []byte {
+// encodeErrorHeaders returns the header block of a trailers-only gRPC response.
+func encodeErrorHeaders(code codes.Code, message string) []byte {
 	var text bytes.Buffer
 	e := hpack.NewEncoder(&text)
 	for _, h := range []hpack.HeaderField{

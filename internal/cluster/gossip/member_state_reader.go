@@ -1,0 +1,95 @@
+package gossip
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"net"
+	"time"
+
+	"github.com/hashicorp/memberlist"
+)
+
+// Memberlist's API reports joins and leaves. It doesn't expose suspicions, or whether a member left or died. But
+// the list that memberlist sends to a joining member has this information. So each process runs a second
+// memberlist instance, the listReader, which gets that list by joining the main instance over an in-process pipe.
+// The reader marks itself as having left before its first join. Memberlist ignores an unknown member that has
+// left, so the reader never appears in the cluster.
+
+// pipeLogMarker appears in memberlist's log lines about the listReader's connections.
+const pipeLogMarker = "from=pipe"
+
+// memberStateReader reads this process's member list, including the state of each member.
+type memberStateReader struct {
+	memberlist    *memberlist.Memberlist
+	capturedNodes []*memberlist.Node
+}
+
+var (
+	errMergeCancelled = errors.New("seen")
+	errNoMemberList   = errors.New("no answer")
+)
+
+// newMemberStateReader returns a listReader for the local member, given that member's transport and keys.
+func newMemberStateReader(localTransport *transport, keys *memberlist.Keyring) (*memberStateReader, error) {
+	r := &memberStateReader{}
+	c := memberlist.DefaultLANConfig()
+	c.Name = "looker"
+	c.Label = packetLabel
+	c.Transport = &pipeTransport{destination: localTransport}
+	c.Keyring = keys
+	c.Merge = r
+	c.EnableCompression = false
+	c.ProbeInterval = 0
+	c.GossipInterval = 0
+	c.PushPullInterval = 0
+	c.Logger = log.New(io.Discard, "", 0) // discard the log, because every join fails on purpose with errMergeCancelled
+	list, err := memberlist.Create(c)
+	if err != nil {
+		return nil, err
+	}
+	r.memberlist = list
+	return r, list.Leave(0)
+}
+
+// readNodes returns the current list.
+func (r *memberStateReader) readNodes() ([]*memberlist.Node, error) {
+	r.capturedNodes = nil
+	_, err := r.memberlist.Join([]string{"127.0.0.1:1"}) // the pipe ignores the address
+	if r.capturedNodes != nil {
+		return r.capturedNodes, nil
+	}
+	return nil, fmt.Errorf("read the gossip member list: %w", errors.Join(errNoMemberList, err))
+}
+
+// NotifyMerge captures the list and cancels the merge.
+func (r *memberStateReader) NotifyMerge(nodes []*memberlist.Node) error {
+	r.capturedNodes = nodes
+	return errMergeCancelled
+}
+
+func (r *memberStateReader) close() { r.memberlist.Shutdown() } //nolint:errcheck // it never fails
+
+// pipeTransport is a memberlist.Transport that connects to one member in this process. It drops all
+// packets and accepts no connections.
+type pipeTransport struct{ destination *transport }
+
+func (p *pipeTransport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
+	return net.IPv4(127, 0, 0, 1), 1, nil
+}
+
+func (p *pipeTransport) WriteTo([]byte, string) (time.Time, error) { return time.Now(), nil }
+
+func (p *pipeTransport) PacketCh() <-chan *memberlist.Packet { return nil }
+
+func (p *pipeTransport) StreamCh() <-chan net.Conn { return nil }
+
+// DialTimeout connects to the member.
+func (p *pipeTransport) DialTimeout(string, time.Duration) (net.Conn, error) {
+	here, there := net.Pipe()
+	go func() { p.destination.incomingStreams <- there }() // bypasses the limits of acceptStreams
+	return here, nil
+}
+
+func (p *pipeTransport) Shutdown() error { return nil }

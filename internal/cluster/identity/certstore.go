@@ -1,0 +1,217 @@
+package identity
+
+import (
+	"context"
+	"crypto"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/durable"
+	"github.com/millrace/millrace/internal/base/login"
+	"github.com/millrace/millrace/internal/base/mtls"
+)
+
+// The files in an Own's folder, besides ca.crt. A worker's folder uses the same names as a login.
+const (
+	keyPairFile      = login.KeyPairFile
+	gossipKeysFile   = "gossip.key"
+	coordinatorsFile = login.CoordinatorsFile
+)
+
+// renewTimeout limits one request for a certificate.
+const renewTimeout = 5 * time.Second
+
+// maxRenewalAge is the age at which a certificate from a token is renewed, however long it remains valid. Renewing
+// early means that a holder can stay away for almost the whole lifetime after any use.
+const maxRenewalAge = 24 * time.Hour
+
+// CoordinatorConn is a connection to a coordinator that can be closed.
+type CoordinatorConn interface {
+	grpc.ClientConnInterface
+	Close() error
+}
+
+// CertStore is a folder with a process's own certificate. The certificate is obtained with a token and then renewed
+// regularly. Its private key is generated locally and never leaves the machine.
+type CertStore struct {
+	dir      string
+	inMemory *memoryBackend // if set, the files are kept here instead of in dir; see NewInMemoryCertStore
+	renewMu  sync.Mutex     // serializes Refresh
+}
+
+// OpenCertStore opens the certificate in a folder, and creates the folder if necessary. If a token is given, it normally
+// replaces the folder's certificate. But an unexpired certificate is kept in two cases: if the token has expired,
+// or if the certificate is from the same cluster and newer than the token.
+func OpenCertStore(dir string, token *Token) (*CertStore, error) {
+	if err := durable.MkdirAll(dir, 0o700); err != nil {
+		return nil, err
+	}
+	s := &CertStore{dir: dir}
+	if token == nil {
+		return s, nil
+	}
+	content, errExpired := token.CredentialFiles()
+	if cert, err := s.readCertificate(); err == nil && time.Now().Before(cert.NotAfter) && (errExpired != nil || token.isSupersededBy(cert)) {
+		return s, nil
+	}
+	if errExpired != nil {
+		return nil, errExpired
+	}
+	return s, s.saveFiles(content)
+}
+
+// TLSFiles returns the paths of the certificate, its key and the CAs.
+func (s *CertStore) TLSFiles() Files { return login.TLSFiles(s.dir) }
+
+// GossipKeyFile returns the path of the cluster's gossip keys, or "" if there are none.
+func (s *CertStore) GossipKeyFile() string {
+	path := filepath.Join(s.dir, gossipKeysFile)
+	if _, err := os.Stat(path); err != nil {
+		return ""
+	}
+	return path
+}
+
+// CoordinatorAddresses are the coordinators' addresses at the last renewal, each as HOST:PORT.
+func (s *CertStore) CoordinatorAddresses() []string {
+	text, _ := s.readFile(coordinatorsFile) // ignore the error, because the file doesn't exist before the first renewal
+	return strings.Fields(string(text))
+}
+
+// ReadGossipKeys returns the content of the file of gossip keys.
+func (s *CertStore) ReadGossipKeys() ([]byte, error) { return s.readFile(gossipKeysFile) }
+
+func (s *CertStore) readFile(name string) ([]byte, error) {
+	if s.inMemory != nil {
+		return s.inMemory.readFile(name), nil
+	}
+	return os.ReadFile(filepath.Join(s.dir, name))
+}
+
+func (s *CertStore) readCertificate() (*x509.Certificate, error) {
+	text, err := s.readFile(keyPairFile)
+	if err != nil {
+		return nil, err
+	}
+	pair, err := tls.X509KeyPair(text, text)
+	return pair.Leaf, err
+}
+
+// renewalDueAt returns when a certificate from a token becomes due for renewal: a day after it was issued, or after two
+// thirds of its lifetime if that is sooner.
+func renewalDueAt(cert *x509.Certificate) time.Time {
+	issued := cert.NotBefore.Add(clockSkewAllowance)
+	return issued.Add(min(maxRenewalAge, cert.NotAfter.Sub(issued)/3*2))
+}
+
+// RenewIfDue requests a new certificate and the coordinators' addresses if the current certificate is still a token, or
+// if its renewalDueAt has passed. The name matters only when a worker's token is exchanged: it becomes the new
+// certificate's name. If the renewal fails while the current certificate is still usable, Refresh logs the error
+// and returns nil.
+func (s *CertStore) RenewIfDue(ctx context.Context, name string, log *slog.Logger, dial func() (CoordinatorConn, error)) error {
+	s.renewMu.Lock()
+	defer s.renewMu.Unlock()
+	cert, err := s.readCertificate()
+	if err != nil {
+		return err
+	}
+	isToken := mtls.PeerOf(cert).Has(Newcomer)
+	now := time.Now()
+	if !isToken && now.Before(renewalDueAt(cert)) {
+		return nil
+	}
+	renewed, err := s.requestCertificate(ctx, name, dial)
+	if err == nil {
+		log.Info("certificate renewed", "name", renewed.Subject.CommonName, "expires", renewed.NotAfter)
+		return nil
+	}
+	if isToken || now.After(cert.NotAfter) {
+		return err
+	}
+	log.Warn("certificate not renewed; using the current one for now", "name", cert.Subject.CommonName, "expires", cert.NotAfter, "error", err)
+	return nil
+}
+
+// requestCertificate generates a key, requests a certificate for it, and saves both.
+func (s *CertStore) requestCertificate(ctx context.Context, name string, dial func() (CoordinatorConn, error)) (*x509.Certificate, error) {
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return nil, err
+	}
+	request, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{Subject: pkix.Name{CommonName: name}}, key)
+	if err != nil {
+		return nil, err
+	}
+	conn, err := dial()
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Close()
+	ctx, cancel := context.WithTimeout(ctx, renewTimeout)
+	defer cancel()
+	response, err := pb.NewIdentityServiceClient(conn).RenewCertificate(ctx, &pb.RenewCertificateRequest{SigningRequest: request})
+	if err != nil {
+		return nil, api.AsError(err)
+	}
+	content, err := encodeCredentialFiles(key, response.GetCertificate(), response.GetAuthorities(), response.GetGossipKeys())
+	if err != nil {
+		return nil, err
+	}
+	content[coordinatorsFile] = []byte(strings.Join(response.GetCoordinators(), "\n"))
+	if err := s.saveFiles(content); err != nil {
+		return nil, fmt.Errorf("the new certificate: %w", err)
+	}
+	return s.readCertificate()
+}
+
+func encodeCredentialFiles(key crypto.PrivateKey, cert, authorities, gossipKeys []byte) (CredentialFiles, error) {
+	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
+	if err != nil {
+		return nil, err
+	}
+	pair := append(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}),
+		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert})...)
+	return CredentialFiles{keyPairFile: pair, mtls.CAFile: authorities, gossipKeysFile: gossipKeys}, nil
+}
+
+// saveFiles validates the content and writes its files. The certificate is written last. A file whose new content is
+// empty is removed.
+func (s *CertStore) saveFiles(c CredentialFiles) error {
+	keys, err := c.parseKeys(s.TLSFiles())
+	if err != nil {
+		return err
+	}
+	if s.inMemory != nil {
+		s.inMemory.replaceFiles(c, keys)
+		return nil
+	}
+	for _, name := range []string{coordinatorsFile, gossipKeysFile, mtls.CAFile, keyPairFile} {
+		if path := filepath.Join(s.dir, name); len(c[name]) > 0 {
+			err = durable.WriteFile(path, c[name], 0o600, durable.Replace)
+		} else if err = os.Remove(path); errors.Is(err, fs.ErrNotExist) {
+			err = nil
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}

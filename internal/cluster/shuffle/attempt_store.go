@@ -1,0 +1,307 @@
+package shuffle
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"sync/atomic"
+
+	"github.com/millrace/millrace/internal/base/linkwait"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/remote"
+)
+
+// AttemptStore is the store for the inputs and the output of one attempt. It reads the inputs from the workers that
+// hold them, and may keep the attempt's own output on this worker and its partner.
+type AttemptStore struct {
+	store.Store
+	server               *Server
+	lease                *workpb.Lease
+	serversByInput       map[string][]*workpb.ShuffleServer // by the object's name, the producer first
+	peers                map[peerKey]*peerConn
+	firstUnreadableInput atomic.Pointer[string] // the first input that could not be read
+	peerWaits            peerWaitTracker
+
+	partner              *workpb.ShuffleServer // nil if the output must go to the store
+	isOutputLocal        bool                  // the output is complete on this worker and on the partner
+	isPartnerUnreachable bool
+}
+
+// NewAttemptStore returns the store through which a lease's attempt reads and writes. It also starts to connect to the workers
+// that hold the attempt's inputs. It returns nil if the attempt needs only the cluster's store.
+func (s *Server) NewAttemptStore(lease *workpb.Lease) *AttemptStore {
+	partner := lease.GetPartner()
+	if partner != nil && !s.config.PrefersLocalOutputs() {
+		partner = nil
+	}
+	inputs := shuffleServersByInput(lease)
+	if partner == nil && len(inputs) == 0 {
+		return nil
+	}
+	a := &AttemptStore{Store: s.config.Store, server: s, lease: lease, partner: partner, serversByInput: inputs, peers: map[peerKey]*peerConn{}}
+	for _, servers := range inputs {
+		for _, from := range servers {
+			if key := peerKeyForReads(from); from.GetWorker() != s.config.WorkerName && a.peers[key] == nil {
+				a.peers[key] = a.connectToPeer(key)
+			}
+		}
+	}
+	return a
+}
+
+func (a *AttemptStore) connectToPeer(key peerKey) *peerConn {
+	return a.server.getOrDialPeer(a.lease.GetRange().GetJob(), key, a.lease.GetFence().GetRequiredFacts())
+}
+
+// shuffleServersByInput maps the names of a lease's input objects to the workers that hold them. It omits objects that have
+// no shuffle server.
+func shuffleServersByInput(lease *workpb.Lease) (servers map[string][]*workpb.ShuffleServer) {
+	addOutputs := func(outputs []*workpb.Output) {
+		for _, o := range outputs {
+			if o.GetShuffleServer() == nil {
+				continue
+			}
+			if servers == nil {
+				servers = map[string][]*workpb.ShuffleServer{}
+			}
+			servers[o.GetObject()] = []*workpb.ShuffleServer{o.ShuffleServer}
+			if o.GetPartner() != nil {
+				servers[o.GetObject()] = append(servers[o.GetObject()], o.Partner)
+			}
+		}
+	}
+	addOutputs(lease.GetInputs())
+	for _, table := range lease.GetTables() {
+		addOutputs(table.GetOutputs())
+	}
+	return servers
+}
+
+// CrossesNetwork reports whether the attempt's output may be sent to another machine, which makes it worth
+// compressing.
+func (a *AttemptStore) CrossesNetwork() bool {
+	return store.CrossesNetwork(a.Store) || a.partner != nil && a.server.config.mayHaveRemotePeers()
+}
+
+// Create writes the attempt's output to this worker's disk and to the partner together. If either of them fails, the
+// output goes to the store instead, and the attempt still succeeds.
+func (a *AttemptStore) Create(ctx context.Context, name string, content io.Reader) error {
+	if a.partner == nil {
+		return a.Store.Create(ctx, name, content)
+	}
+	w, err := a.server.createFile(&outputFile{objectName: name, uploadLease: remote.LeaseOf(ctx)})
+	if err != nil {
+		// If the attempt needs the worker's folder for anything else, it will report the error itself.
+		return a.Store.Create(ctx, name, content)
+	}
+	defer w.diskFile.Close()
+
+	fallback, err := a.writeBothCopies(ctx, w, content)
+	a.isOutputLocal = err == nil && fallback == nil
+	if a.isOutputLocal {
+		return nil
+	}
+	defer a.server.DropOutputs(name)
+	if err != nil {
+		return err
+	}
+	return a.Store.Create(ctx, name, fallback)
+}
+
+// writeBothCopies fails only if the content can't be read. If a copy can't be kept, it returns a reader for the whole
+// content.
+func (a *AttemptStore) writeBothCopies(ctx context.Context, w *fileWriter, content io.Reader) (fallback io.Reader, _ error) {
+	ctx, abort := context.WithCancel(ctx)
+	defer abort()
+	partner := a.connectToPeer(peerKey{address: a.partner.Address, incarnation: a.partner.Incarnation, sendsCopies: true})
+	sender := startCopySender(ctx, partner, w.file.objectName, w.diskFile)
+	written, unwritten, err := w.copyUntilDiskFull(content, sender.notifyFileSize)
+	if err != nil {
+		return nil, err
+	}
+	onDisk := io.NewSectionReader(w.diskFile, 0, written)
+	if unwritten != nil {
+		return io.MultiReader(onDisk, unwritten), nil
+	}
+
+	if !partner.isLoopback {
+		defer linkwait.On(ctx, linkwait.Worker)()
+		defer a.peerWaits.beginWait(a.partner.Worker)()
+	}
+	if err := sender.finish(); err != nil {
+		a.server.config.Logger.Debug("an output goes to the store, because its copy has failed", "partner", a.partner.Worker, "error", err)
+		a.isPartnerUnreachable = partner.isConnectionError(err)
+		return onDisk, nil
+	}
+	if err := a.server.commitFile(w.file); err != nil {
+		return onDisk, nil
+	}
+	return nil, nil
+}
+
+// Delete removes the attempt's output. The coordinator has the partner's copy deleted.
+func (a *AttemptStore) Delete(ctx context.Context, name string) error {
+	a.server.DropOutputs(name)
+	return a.Store.Delete(ctx, name) // delete it from the store too, in case it was moved there
+}
+
+// AnnotateOutcome records in a successful attempt's outcome which workers hold its output, and which worker it could not reach.
+func (a *AttemptStore) AnnotateOutcome(outcome *workpb.Outcome) {
+	outcome.UnreachablePartner = a.firstUnconnectableServer()
+	if s := a.server; a.isOutputLocal && outcome.GetOutput().GetObject() != "" {
+		outcome.Output.ShuffleServer = &workpb.ShuffleServer{Address: s.AdvertisedAddress(), Incarnation: s.config.Incarnation}
+		outcome.Output.Partner = a.partner
+	}
+}
+
+// firstUnconnectableServer returns a worker to which the attempt could not connect, or nil. Readers must report a closed port
+// too, because a producer that waits for its partner usually loses to a speculative attempt before it can do so.
+func (a *AttemptStore) firstUnconnectableServer() *workpb.ShuffleServer {
+	if a.isPartnerUnreachable {
+		return a.partner
+	}
+	for _, servers := range a.serversByInput {
+		for _, from := range servers {
+			if p := a.peers[peerKeyForReads(from)]; p != nil && p.hasFailedToConnect() {
+				return from
+			}
+		}
+	}
+	return nil
+}
+
+// Read reads an object from its producer, then from the partner, and then from the store, each time continuing where
+// the previous source has failed. A copy on this worker's own disk comes first.
+func (a *AttemptStore) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	servers := slices.Clone(a.serversByInput[name])
+	if servers == nil {
+		return a.Store.Read(ctx, name, offset, length)
+	}
+	if servers[len(servers)-1].GetWorker() == a.server.config.WorkerName {
+		slices.Reverse(servers)
+	}
+	r := &failoverReader{attemptStore: a, ctx: ctx, object: name, offset: offset, remainingBytes: length, untriedServers: servers}
+	if err := r.openNextSource(nil); err != nil {
+		return nil, err
+	}
+	return r, nil
+}
+
+// failoverReader reads an object that has a shuffle server.
+type failoverReader struct {
+	attemptStore           *AttemptStore
+	ctx                    context.Context
+	object                 string
+	sourceWorker           string // the other worker from which the bytes come; empty for this worker's disk or the store
+	offset, remainingBytes int64  // the next byte, and the bytes still wanted (negative: all)
+	source                 io.ReadCloser
+	untriedServers         []*workpb.ShuffleServer
+	isReadingStore         bool
+}
+
+func (r *failoverReader) Read(into []byte) (int, error) {
+	end := r.attemptStore.peerWaits.beginWait(r.sourceWorker)
+	n, err := r.source.Read(into)
+	end()
+	r.offset += int64(n)
+	if r.remainingBytes >= 0 {
+		r.remainingBytes -= int64(n)
+	}
+	if err == nil || err == io.EOF || r.isReadingStore {
+		return n, err
+	}
+	if err := r.openNextSource(err); err != nil || n > 0 {
+		return n, err
+	}
+	return r.Read(into)
+}
+
+// openNextSource continues the read from the next copy. The cause is the failure of the previous source, if any.
+func (r *failoverReader) openNextSource(cause error) error {
+	a := r.attemptStore
+	for len(r.untriedServers) > 0 {
+		server := r.untriedServers[0]
+		r.untriedServers = r.untriedServers[1:]
+		r.sourceWorker = ""
+		open := a.server.openLocalRange
+		if server.GetWorker() != a.server.config.WorkerName {
+			r.sourceWorker = server.GetWorker()
+			open = a.peers[peerKeyForReads(server)].openRange
+		}
+		end := a.peerWaits.beginWait(r.sourceWorker)
+		source, err := open(r.ctx, r.object, r.offset, r.remainingBytes)
+		end()
+		if err == nil {
+			r.replaceSource(source)
+			return nil
+		}
+		cause = err
+	}
+
+	if err := r.ctx.Err(); err != nil {
+		return err
+	}
+	stored, err := a.Store.Read(r.ctx, r.object, r.offset, r.remainingBytes)
+	// Don't pass on ErrMissing, because callers would conclude that the store is damaged.
+	if errors.Is(err, store.ErrMissing) {
+		if a.firstUnreadableInput.CompareAndSwap(nil, &r.object) {
+			a.server.config.Logger.Info("an output can't be fetched", "shuffle_servers", a.serversByInput[r.object], "error", cause)
+		}
+		return fmt.Errorf("fetch %s from the workers %v: %v", r.object, a.workersWithCopy(r.object), cause)
+	}
+	if err != nil {
+		return err
+	}
+	r.replaceSource(stored)
+	r.isReadingStore = true
+	r.sourceWorker = ""
+	return nil
+}
+
+func (r *failoverReader) replaceSource(source io.ReadCloser) {
+	if r.source != nil {
+		r.source.Close()
+	}
+	r.source = source
+}
+
+func (r *failoverReader) Close() error { return r.source.Close() }
+
+// workersWithCopy returns the names of the workers that hold an input.
+func (a *AttemptStore) workersWithCopy(object string) (names []string) {
+	for _, server := range a.serversByInput[object] {
+		names = append(names, server.GetWorker())
+	}
+	return names
+}
+
+// RecordDamagedInput records that an input object is damaged. If workers held the object, it is treated as missing, because
+// the store is not at fault. Both workers then migrate their outputs, and only an intact copy reaches the store.
+func (a *AttemptStore) RecordDamagedInput(object string) {
+	if a.serversByInput[object] != nil && a.firstUnreadableInput.CompareAndSwap(nil, &object) {
+		a.server.config.Logger.Warn("an output is damaged: check the disks of its shuffle servers", "shuffle_servers", a.workersWithCopy(object), "object", object)
+	}
+}
+
+// UnreachableWorkers returns the shuffle servers that the attempt couldn't read from, for Outcome.unreachable_shuffle_servers. It returns
+// nil if no input was missing. Callers can't get this from a read's error, because DuckDB may reword errors. The
+// list includes every shuffle server that has failed, so that the job waits for all of them at once and not for one after
+// another.
+func (a *AttemptStore) UnreachableWorkers(ctx context.Context) []string {
+	missed := a.firstUnreadableInput.Load()
+	if missed == nil {
+		return nil
+	}
+	names := a.workersWithCopy(*missed)
+	for _, servers := range a.serversByInput {
+		for _, from := range servers {
+			if p := a.peers[peerKeyForReads(from)]; p != nil && !slices.Contains(names, from.GetWorker()) && p.probeUnreachable(ctx) {
+				names = append(names, from.GetWorker())
+			}
+		}
+	}
+	return names
+}

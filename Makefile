@@ -75,8 +75,8 @@ long: ## Run the quick and long tests at their large sizes (PKG=packages and RUN
 long-cli: ## Run the long tests of the command line with -short.
 	LONG_TESTS=1 go test -short ./internal/client/cli
 
-SMOKE_TESTS = TestUpLocal TestLeaderAndWorkerKilled TestALostShuffleServerKeepsTheExchangeOffTheCoordinator \
-	TestAStreamContinuesOnACluster TestOutGivesNoFileOfTheWorker TestReadmeAsWritten TestDemo_CtrlCLeavesNothingBehind
+SMOKE_TESTS = TestLauncher_LocalReplacesKilledWorkers TestFailover_RerunsOnlyUnacknowledgedBatches TestShuffle_RepairStoresOnlyLostOutputs \
+	TestStream_ResumesOnCluster TestSandbox_OutSymlinkLeaksNoWorkerFile TestGuide_ReadmeRunsAsWritten TestExample_DemoCleansUpAfterCtrlC
 smoke: ## Run a few long tests with real clusters: up local, a failover, a lost shuffle output, a stream, the sandbox.
 	scripts/named-tests ./internal/tests/e2e $(SMOKE_TESTS)
 
@@ -123,7 +123,7 @@ tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB
 
 rounds: ## Compare random iterations with DuckDB, and 1,000 rounds of PageRank whose processes are killed.
 	LONG_TESTS=1 go test ./internal/client/cli -run TestRandomIterations -iterations=100 -timeout 0
-	LONG_TESTS=1 go test ./internal/tests/e2e -run TestPageRankSurvivesKills -pagerank-rounds=1000 -v -timeout 0
+	LONG_TESTS=1 go test ./internal/tests/e2e -run TestQuery_PageRankSurvivesKills -pagerank-rounds=1000 -v -timeout 0
 
 buckets: ## Test buckets at full size: 100,000 objects, and a fault at every request.
 	LONG_TESTS=1 BUCKET_TESTS=full go test -run Bucket -timeout 0 ./...
@@ -142,20 +142,20 @@ pools: ## Test pools on real sshd hosts, Slurm and Kubernetes. It needs root (se
 
 vm: ## Install the Debian package on three virtual hosts, follow the guide, and cut their power (RUN=pattern). It needs root.
 	image=$$(scripts/hosts/vm-image) && LONG_TESTS=1 go test ./internal/tests/e2e -v -exec 'unshare --net' \
-		-run '^TestVM$$/($(value RUN))' -vm-image="$$image" -program='$(abspath $(PROGRAM))'
+		-run '^TestVM_InstalledClusterSurvivesHostFaults$$/($(value RUN))' -vm-image="$$image" -program='$(abspath $(PROGRAM))'
 
 fleet: ## Freeze 50 workers for a minute during a job, and wake them.
-	LONG_TESTS=1 nice go test ./internal/tests/e2e -v -run '^TestFrozenFleet$$' -frozen-workers 50 -timeout 15m
+	LONG_TESTS=1 nice go test ./internal/tests/e2e -v -run '^TestWorker_FrozenFleetRecoversWithinAMinute$$' -frozen-workers 50 -timeout 15m
 
 DURATION = 10m
 SEED = 0
 chaos: ## Check that jobs end with exact results under random faults (DURATION=10m, SEED=n, PROGRAM=file). It needs root.
-	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestChaos$$' -timeout 0 \
+	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestChaos_JobsEndExactlyUnderRandomFaults$$' -timeout 0 \
 		-chaos=$(DURATION) -chaos-seed=$(SEED) -program='$(abspath $(PROGRAM))'
 
 streams: ## Kill and freeze workers, leaders, Kafka and PostgreSQL under streams; stop a called service.
-	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestStreamsOnManyWorkers' -all-stream-faults -timeout 0
-	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestStreamsOutlastAnOutage' -outage 5m -timeout 0
+	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestStream_ExecutorsDeliverExactlyOnceUnderFaults' -all-stream-faults -timeout 0
+	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestStream_OutlastsServiceOutage' -outage 5m -timeout 0
 
 PROMETHEUS = $(HOME)/.cache/millrace/prometheus
 alerts: ## Let a real Prometheus fire the alerts of streams, jobs, pools, workers and the store. It needs root.
@@ -215,7 +215,7 @@ wheel: ## Build the release for this processor, and try it without Go.
 
 pictures: ## Take the docs' pictures of the web page; those of all views go into bin/pictures.
 	mkdir -p bin/pictures
-	LONG_TESTS=1 go test ./internal/tests/e2e -run TestBrowser -pictures "$(CURDIR)/bin/pictures"
+	LONG_TESTS=1 go test ./internal/tests/e2e -run TestBrowser_ -pictures "$(CURDIR)/bin/pictures"
 	cp bin/pictures/job-light.png bin/pictures/cluster-light.png bin/pictures/demo-timeline.png docs/pictures
 
 bench: ## Measure: ratios against other programs, side by side.

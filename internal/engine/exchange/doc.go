@@ -37,7 +37,7 @@
 //     forgotten with its session or its leader".
 //   - An output that has lost every copy is never computed again alone, because its new index could move the bounds
 //     beside finished readers. The whole job starts over. Its third run keeps all outputs in the store.
-//     shuffle-servers-gone.txt, TestShuffleServersSurvive; "shuffle: the third run keeps its outputs on workers too".
+//     shuffle-servers-gone.txt, TestShuffle_SortSurvivesServerAndLeaderFaults; "shuffle: the third run keeps its outputs on workers too".
 //   - A shuffle server that is alive but unreachable is asked to migrate its outputs before they count as lost. shuffle-servers.txt; "shuffle: a closed
 //     port is taken for a loss".
 //   - A client gets no rows while the loss of a shuffle server could discard them. shuffle-servers.txt; "shuffle: a client gets rows

@@ -17,7 +17,7 @@
 //   - A path from Path is for programs and messages. A program resolves it inside its own sandbox. The worker may
 //     use it only to fill a new folder, before the first program starts.
 //
-// TestSwapsLeadNowhere checks each method, and TestAPeerSwapsTheFilesOfOut in internal/tests/e2e checks each use of {out}.
+// TestSwapsLeadNowhere checks each method, and TestSandbox_SwapsInOutNeverReachKeys in internal/tests/e2e checks each use of {out}.
 package sandboxdir
 
 import (

@@ -29,7 +29,7 @@ import (
 //     for a job that is preparing to replace this one.
 //
 // The invariant: a new driver has exactly the states that the last committed call has left. A driver that dies or is
-// fenced before its commit leaves an object that no committed offsets name. TestStatesMatchTheResults, TestStatesSurviveKills.
+// fenced before its commit leaves an object that no committed offsets name. TestStatesMatchTheResults, TestStream_KeyedStateSurvivesKills.
 //
 // A sink without committed offsets needs no objects. Its stream continues from the checkpoint, and repeats the later results.
 

@@ -24,7 +24,7 @@
 // Invariants (a quoted name is a planted bug that the simulator must find):
 //
 //   - Each row and each window is written once, whether a commit fails before or after it takes effect. TestRows,
-//     TestWindows, TestStreamsAreExact. A webhook keeps no committed offsets, and gets results at least once.
+//     TestWindows, TestStream_DeliversExactlyOnceUnderRandomFaults. A webhook keeps no committed offsets, and gets results at least once.
 //   - A fenced driver commits nothing more. TestSimulatedKafka, TestEpochsFenceARunningWriter.
 //   - Answers are applied in the order of cutting, and only a bundle's first answer counts. TestOrderAndFirstAnswers;
 //     "streams: answers are applied in the order in which they come", "streams: a second answer counts". An unordered

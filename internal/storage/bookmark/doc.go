@@ -28,7 +28,7 @@
 //     was frozen. TestAnOvertakenJobCommitsNothing, TestAFrozenCommitLosesAndLeavesNothing.
 //   - Each input reaches the output once, wherever a commit stops, and even if its worker wakes up later or a second
 //     attempt runs beside it. TestTheNextRunSettlesAStoppedCommit, TestTwoAttemptsCommitOnce,
-//     TestIncrementalRunIsKilledAtEachRename. A webhook has no marker, and may get a message twice.
+//     TestIncremental_SurvivesKillAtEachRename. A webhook has no marker, and may get a message twice.
 //   - Of two jobs that start from the same marker, at most one commits, even if they use different stores.
 //     TestOneOfTwoStoresCommits.
 //   - An output that doesn't match its bookmark is refused, such as a restored backup, or an output whose store was

@@ -31,9 +31,9 @@ stages:
 
 // writeOrders writes the files for a job over orders. The last third of the job waits until the file "go" exists.
 // In each input file, the revenue for Japan adds up to 3,000.
-func (w *world) writeOrders() (files int) {
+func (w *testEnv) writeOrders() (files int) {
 	files, pace := 9, ""
-	if *pictures != "" {
+	if *picturesDir != "" {
 		files, pace = 90, "sleep 0.$(shuf -n 1 -i 25-99)"
 	}
 	for i := range files {
@@ -47,151 +47,151 @@ tr ' ' , <"$0"`)
 	return files
 }
 
-func TestBrowser(t *testing.T) {
-	w := parallel(t, nil)
+func TestBrowser_ShowsAndControlsJobsAndWorkers(t *testing.T) {
+	w := newParallelEnv(t, nil)
 	b, c := w.newBrowser(), w.newCluster(0)
 	for _, name := range []string{"node1", "node2", "node3"} {
-		c.start(name, "--slots", "2")
-		c.attached(name)
+		c.startWorker(name, "--slots", "2")
+		c.awaitWorkerReady(name)
 	}
-	link := c.web()
-	s := &visit{b, c, link, b.enter(link)}
-	s.runningJob()
-	s.hostileJobs()
-	stream := s.stream()
-	s.lists()
-	s.attacks(stream)
-	s.cancel(stream)
-	s.workers()
-	s.workerPages()
-	s.localRun()
+	link := c.startWebOnLoopback()
+	s := &clusterTab{b, c, link, b.openLink(link)}
+	s.testRunningJob()
+	s.testHostileJobs()
+	stream := s.testStreamPage()
+	s.testListPages()
+	s.testCrossSiteAttacks(stream)
+	s.testCancel(stream)
+	s.testWorkerActions()
+	s.testWorkerPages()
+	s.testLocalRun()
 }
 
 // The demo's report is the README's first picture.
-func TestBrowser_DemoTimeline(t *testing.T) {
-	w := parallel(t, nil)
+func TestBrowser_ShowsDemoTimeline(t *testing.T) {
+	w := newParallelEnv(t, nil)
 	b := w.newBrowser()
-	if got := w.finish(w.demoCommand(millrace)); got.status != 0 {
+	if got := w.runCommand(w.demoCommand(millraceBinary)); got.status != 0 {
 		t.Fatalf("%+v", got)
 	}
 
 	b.open((&url.URL{Scheme: "file", Path: w.path("report.html")}).String())
-	b.sees("#timeline", "worker1", "worker2", "worker3", "worker4")
-	if *pictures != "" {
+	b.awaitText("#timeline", "worker1", "worker2", "worker3", "worker4")
+	if *picturesDir != "" {
 		b.do(chromedp.EmulateViewport(900, 852))
 		png, err := chromedp.Run(b.ctx, chromedp.ScreenshotScale(chromedp.CSS("#timeline"), 2))
 		b.must(nil, err)
-		b.must(nil, os.WriteFile(filepath.Join(*pictures, "demo-timeline.png"), png, 0o644))
+		b.must(nil, os.WriteFile(filepath.Join(*picturesDir, "demo-timeline.png"), png, 0o644))
 	}
 }
 
-// visit is a browser tab that shows a cluster's web pages.
-type visit struct {
-	*tab
+// clusterTab is a browser tab that shows a cluster's web pages.
+type clusterTab struct {
+	*browserTab
 	c          *cluster
 	link, root string
 }
 
-func (s *visit) openJob(id string) { s.open(s.root + "jobs/" + id) }
+func (s *clusterTab) openJob(id string) { s.open(s.root + "jobs/" + id) }
 
-// perform clicks an action's button, and waits until the action appears in the audit log.
-func (s *visit) perform(action, call, what string) {
+// clickAndAwaitAudit clicks an action's button, and waits until the action appears in the audit log.
+func (s *clusterTab) clickAndAwaitAudit(action, call, what string) {
 	s.Helper()
-	s.act(action)
+	s.clickAction(action)
 	s.c.waitForLog(s.c.coordinator, "msg=audit", "call="+call, what, "result=OK")
 }
 
-func (s *visit) wantPaused(id string, want bool) {
+func (s *clusterTab) wantPaused(id string, want bool) {
 	s.Helper()
 	if got := s.c.job(id).GetPaused(); got != want {
 		s.Fatalf("paused is %v:\n%s", got, s.eval("document.body.innerText"))
 	}
 }
 
-func (s *visit) runningJob() {
+func (s *clusterTab) testRunningJob() {
 	files := s.writeOrders()
-	id := s.c.begin("revenue.yaml", "--batch", "1files")
+	id := s.c.submitAsync("revenue.yaml", "--batch", "1files")
 	s.c.eventually("two thirds are done", func() bool { return s.c.job(id).GetStats().GetItems().GetDone() >= int64(files*2/3) })
 	s.openJob(id)
-	s.sees("main[data-state=running] #strip svg")
-	s.sees("#timeline", "node")
-	s.sees("#items", "Running", "2026-")
-	s.sees("#plan", "parse", "revenue")
-	s.sees("#spec", "sum(price) AS revenue")
-	s.check("job")
-	s.perform("pause", "PauseJob", id)
+	s.awaitText("main[data-state=running] #strip svg")
+	s.awaitText("#timeline", "node")
+	s.awaitText("#items", "Running", "2026-")
+	s.awaitText("#plan", "parse", "revenue")
+	s.awaitText("#spec", "sum(price) AS revenue")
+	s.auditPage("job")
+	s.clickAndAwaitAudit("pause", "PauseJob", id)
 	s.wantPaused(id, true)
-	s.perform("resume", "ResumeJob", id)
+	s.clickAndAwaitAudit("resume", "ResumeJob", id)
 	s.wantPaused(id, false)
 
 	s.eval("(window.field = document.querySelector('input[name=q]'), field.focus(), field.value = 'typed')")
 	s.write("go", "")
-	s.sees("main[data-state=done] #result", "Japan", fmt.Sprint(3000*files))
-	s.until("document.activeElement == field && field.value == 'typed'")
-	s.check("done")
+	s.awaitText("main[data-state=done] #result", "Japan", fmt.Sprint(3000*files))
+	s.awaitCondition("document.activeElement == field && field.value == 'typed'")
+	s.auditPage("done")
 }
 
-// hostileJobs checks that pages are safe from script injection. It uses jobs with scripts in their names, file
+// testHostileJobs checks that pages are safe from script injection. It uses jobs with scripts in their names, file
 // names, errors, output, records and results.
-func (s *visit) hostileJobs() {
-	s.writeHostile()
-	failed, bad := s.c.begin(hostileJob("--max-bad", "0")...), s.c.begin(hostileJob("--max-bad", "1")...)
-	s.c.ends(failed, "failed")
-	s.c.ends(bad, "partial")
+func (s *clusterTab) testHostileJobs() {
+	s.writeHostileInput()
+	failed, bad := s.c.submitAsync(hostileJob("--max-bad", "0")...), s.c.submitAsync(hostileJob("--max-bad", "1")...)
+	s.c.awaitJobEnd(failed, "failed")
+	s.c.awaitJobEnd(bad, "partial")
 	for _, id := range []string{failed, bad} {
 		s.c.eventually("the output is stored", func() bool { return strings.Contains(s.run("logs", id).stdout, "said") })
 	}
 	s.openJob(failed)
-	s.sees("main[data-state=failed]", "status 3", hostileFile)
-	s.sees("#output", "said "+hostile)
-	s.check("failed")
-	s.perform("retry", "RetryJob", failed)
-	s.c.ends(failed, "failed")
+	s.awaitText("main[data-state=failed]", "status 3", hostileFile)
+	s.awaitText("#output", "said "+hostileHTML)
+	s.auditPage("failed")
+	s.clickAndAwaitAudit("retry", "RetryJob", failed)
+	s.c.awaitJobEnd(failed, "failed")
 
 	s.open(s.root + "jobs/" + failed + "/logs")
-	s.sees("body", "said "+hostile)
+	s.awaitText("body", "said "+hostileHTML)
 	s.open(s.root + "bad")
-	s.sees("main", "status 3")
-	s.check("bad")
+	s.awaitText("main", "status 3")
+	s.auditPage("bad")
 
-	s.done(s.run("report", bad), bad+".html\n")
+	s.wantSuccess(s.run("report", bad), bad+".html\n")
 	s.open((&url.URL{Scheme: "file", Path: s.path(bad + ".html")}).String())
-	s.sees("#result", hostile)
-	s.sees("#bad", hostileFile)
-	s.sees("#items", "Failed", "status 3")
-	s.sees("#output", "said "+hostile)
-	s.until("!document.querySelector('script, form') && performance.getEntriesByType('resource').length == 0")
-	s.check("report")
+	s.awaitText("#result", hostileHTML)
+	s.awaitText("#bad", hostileFile)
+	s.awaitText("#items", "Failed", "status 3")
+	s.awaitText("#output", "said "+hostileHTML)
+	s.awaitCondition("!document.querySelector('script, form') && performance.getEntriesByType('resource').length == 0")
+	s.auditPage("report")
 	s.open(s.root)
-	s.sees("main", hostile)
-	s.check("attention")
+	s.awaitText("main", hostileHTML)
+	s.auditPage("attention")
 	s.run("rm", failed, bad)
 }
 
-func (s *visit) stream() (id string) {
+func (s *clusterTab) testStreamPage() (id string) {
 	s.write("clicks.csv", "ts,page\n2026-03-01 08:00:10,a\n2026-03-01 08:01:10,b\n2026-03-01 08:02:10,a\n")
-	id = s.c.begin("--name", "Clicks per minute", "--follow", "clicks.csv", "-o", "clicks/",
+	id = s.c.submitAsync("--name", "Clicks per minute", "--follow", "clicks.csv", "-o", "clicks/",
 		"--sql", "SELECT time_bucket(INTERVAL '1 minute', ts) AS minute, count(*) AS n FROM input GROUP BY ALL")
 	s.c.eventually("the stream reports", func() bool { return s.c.job(id).GetStats().GetStream().GetWatermark() != nil })
 	s.openJob(id)
-	s.sees("main[data-state=running]", "clicks.csv", "Closed up to 1 Mar 2026")
-	s.sees("#head", "output")
-	s.check("stream")
+	s.awaitText("main[data-state=running]", "clicks.csv", "Closed up to 1 Mar 2026")
+	s.awaitText("#head", "output")
+	s.auditPage("stream")
 	return id
 }
 
-func (s *visit) lists() {
+func (s *clusterTab) testListPages() {
 	s.open(s.root + "cluster")
-	s.sees("main", "node1", "node3")
-	s.check("cluster")
+	s.awaitText("main", "node1", "node3")
+	s.auditPage("cluster")
 	s.open(s.root)
-	s.sees("main", "Clicks per minute", "Revenue by country")
-	s.leave("const q = document.querySelector('input[name=q]'); q.value = 'clicks'; q.form.requestSubmit()")
-	s.sees("main", "Clicks per minute")
-	s.until("location.search.includes('q=clicks') && !document.body.innerText.includes('Revenue')")
+	s.awaitText("main", "Clicks per minute", "Revenue by country")
+	s.navigateByScript("const q = document.querySelector('input[name=q]'); q.value = 'clicks'; q.form.requestSubmit()")
+	s.awaitText("main", "Clicks per minute")
+	s.awaitCondition("location.search.includes('q=clicks') && !document.body.innerText.includes('Revenue')")
 }
 
-func (s *visit) attacks(id string) {
+func (s *clusterTab) testCrossSiteAttacks(id string) {
 	// This attacker's server runs on another port of the same host, and even knows both keys.
 	attacker := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if sent := r.Header.Get("Cookie") + r.Referer(); sent != "" && r.URL.Path != "/favicon.ico" {
@@ -200,55 +200,55 @@ func (s *visit) attacks(id string) {
 		fmt.Fprintf(w, `<html><form method=post action="%sjobs/%s/pause"><input name=key value=%s></form>`, s.root, id, path.Base(s.link))
 	}))
 	defer attacker.Close()
-	s.leave("location = %q", attacker.URL+"/"+path.Base(s.root)+"/")
+	s.navigateByScript("location = %q", attacker.URL+"/"+path.Base(s.root)+"/")
 	if got := s.eval(fmt.Sprintf("fetch(%q).then(r => r.text(), () => 'refused ' + localStorage.length)", s.root)); got != "refused 0" {
 		s.Errorf("another origin reads %.200s", got)
 	}
-	s.leave("document.forms[0].submit()")
-	s.sees("body", "another site")
+	s.navigateByScript("document.forms[0].submit()")
+	s.awaitText("body", "another site")
 	s.open(strings.Replace(s.root, "127.0.0.1", "attacker.example", 1))
-	s.sees("body", "use the address")
+	s.awaitText("body", "use the address")
 
 	// Without the key, the page asks the user to open the link that the command has printed.
 	s.openJob(id)
 	s.eval("localStorage.clear()")
-	s.act("pause")
-	s.sees("main", "only shows")
+	s.clickAction("pause")
+	s.awaitText("main", "only shows")
 	s.wantPaused(id, false)
-	s.leave("const key = document.querySelector('input[name=key]'); key.value = %q; key.form.requestSubmit()", s.link)
+	s.navigateByScript("const key = document.querySelector('input[name=key]'); key.value = %q; key.form.requestSubmit()", s.link)
 	s.wantPaused(id, true)
 
 	// The link with the key must not stay in the address bar, even if JavaScript is disabled.
 	s.must(chromedp.Call(s.ctx, emulation.SetScriptExecutionDisabled, emulation.SetScriptExecutionDisabledParams{Value: true}))
-	s.enter(s.link)
-	s.until("location == %q && localStorage.length == 0", s.root)
+	s.openLink(s.link)
+	s.awaitCondition("location == %q && localStorage.length == 0", s.root)
 	s.must(chromedp.Call(s.ctx, emulation.SetScriptExecutionDisabled, emulation.SetScriptExecutionDisabledParams{}))
-	s.enter(s.link)
+	s.openLink(s.link)
 	if len(s.consoleErrors()) == 0 {
 		s.Error("the console doesn't show the refusals")
 	}
 }
 
-func (s *visit) cancel(id string) {
+func (s *clusterTab) testCancel(id string) {
 	s.openJob(id)
-	s.perform("cancel", "CancelJob", id)
-	s.c.ends(id, "cancelled")
-	s.sees("main[data-state=cancelled]")
-	s.check("cancelled")
+	s.clickAndAwaitAudit("cancel", "CancelJob", id)
+	s.c.awaitJobEnd(id, "cancelled")
+	s.awaitText("main[data-state=cancelled]")
+	s.auditPage("cancelled")
 }
 
-func (s *visit) workers() {
+func (s *clusterTab) testWorkerActions() {
 	s.open(s.root + "cluster?q=node2")
-	s.perform("cordon", "CordonWorkers", "node2")
+	s.clickAndAwaitAudit("cordon", "CordonWorkers", "node2")
 	s.c.eventually("node2 is cordoned", func() bool { return s.c.workerState("node2") == "cordoned" })
-	s.perform("uncordon", "UncordonWorkers", "node2")
-	s.c.attached("node2")
-	s.perform("drain", "DrainWorkers", "node2")
-	s.c.exits(s.c.members["node2"], 0)
+	s.clickAndAwaitAudit("uncordon", "UncordonWorkers", "node2")
+	s.c.awaitWorkerReady("node2")
+	s.clickAndAwaitAudit("drain", "DrainWorkers", "node2")
+	s.c.awaitExit(s.c.members["node2"], 0)
 }
 
-// workerPages checks the pages of a dead worker, and of the only worker that is left.
-func (s *visit) workerPages() {
+// testWorkerPages checks the pages of a dead worker, and of the only worker that is left.
+func (s *clusterTab) testWorkerPages() {
 	s.c.members["node3"].kill()
 	s.c.eventually("node3 is dead", func() bool { return s.c.workerState("node3") == "dead" })
 	if got := s.run("workers"); !tableHas(got, "node3 dead", "DIED") || tableHas(got, "node2 dead") {
@@ -258,34 +258,34 @@ func (s *visit) workerPages() {
 		s.Errorf("got %s", got.stdout)
 	}
 	s.open(s.root + "cluster")
-	s.sees("#worker-node3", "Dead", "Died")
-	s.check("cluster-dead")
-	s.leave("document.querySelector('#worker-node3 a').click()")
-	s.sees("main[data-view=worker] #head", "node3", "Found dead")
-	s.check("worker-dead")
+	s.awaitText("#worker-node3", "Dead", "Died")
+	s.auditPage("cluster-dead")
+	s.navigateByScript("document.querySelector('#worker-node3 a').click()")
+	s.awaitText("main[data-view=worker] #head", "node3", "Found dead")
+	s.auditPage("worker-dead")
 
-	failed := s.c.begin(hostileJob("--max-bad", "0")...)
-	s.c.ends(failed, "failed")
-	s.fifo("held")
-	running := s.c.begin("--command", "cat {}", ":::", "held")
+	failed := s.c.submitAsync(hostileJob("--max-bad", "0")...)
+	s.c.awaitJobEnd(failed, "failed")
+	s.makeFIFO("held")
+	running := s.c.submitAsync("--command", "cat {}", ":::", "held")
 	s.open(s.root + "workers/node1")
-	s.sees("#machine", "127.0.0.1:")
-	s.sees("#batches", running, "of stage 1")
-	s.sees("#failures", failed, "status 3")
-	s.check("worker")
-	s.perform("cordon", "CordonWorkers", "node1")
-	s.sees("main[data-view=worker] #head", "Cordoned")
+	s.awaitText("#machine", "127.0.0.1:")
+	s.awaitText("#batches", running, "of stage 1")
+	s.awaitText("#failures", failed, "status 3")
+	s.auditPage("worker")
+	s.clickAndAwaitAudit("cordon", "CordonWorkers", "node1")
+	s.awaitText("main[data-view=worker] #head", "Cordoned")
 	s.run("cancel", running)
 }
 
-// localRun checks the page of `run --web` during its job and after the job has ended.
-func (s *visit) localRun() {
-	s.fifo("gate")
+// testLocalRun checks the page of `run --web` during its job and after the job has ended.
+func (s *clusterTab) testLocalRun() {
+	s.makeFIFO("gate")
 	p, link := s.c.runWithPage("--command", "cat {}", ":::", "gate")
-	s.enter(link)
-	s.sees("main[data-state=running]")
+	s.openLink(link)
+	s.awaitText("main[data-state=running]")
 	s.write("gate", "the answer\n")
-	s.sees("main[data-state=done] #result", "the answer")
+	s.awaitText("main[data-state=done] #result", "the answer")
 	if out, _ := io.ReadAll(p.out); string(out) != "the answer\n" {
 		s.Errorf("the output is %q", out)
 	}

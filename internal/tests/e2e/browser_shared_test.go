@@ -13,12 +13,12 @@ import (
 	"testing"
 )
 
-// jobTexts matches the texts in the jobs' input, commands and errors.
-var jobTexts = regexp.MustCompile(`(?i).{0,80}(SECRET|v::INT).{0,80}`)
+// canaryPattern matches the texts in the jobs' input, commands and errors.
+var canaryPattern = regexp.MustCompile(`(?i).{0,80}(SECRET|v::INT).{0,80}`)
 
-// proxy starts a reverse proxy with TLS, which passes its host name on and serves a page below a path. It returns the
+// startTLSProxy starts a reverse proxy with TLS, which passes its host name on and serves a page below a path. It returns the
 // address of that path.
-func (w *world) proxy(page *url.URL) string {
+func (w *testEnv) startTLSProxy(page *url.URL) string {
 	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: page.Host})
 	forward.ErrorHandler = func(answer http.ResponseWriter, _ *http.Request, _ error) { answer.WriteHeader(http.StatusBadGateway) }
 	server := httptest.NewTLSServer(http.StripPrefix("/millrace", http.HandlerFunc(func(answer http.ResponseWriter, r *http.Request) {
@@ -31,47 +31,47 @@ func (w *world) proxy(page *url.URL) string {
 	return strings.Replace(server.URL, "127.0.0.1", "team.example", 1) + "/millrace"
 }
 
-// lacksCanaries checks the whole document, including its title and its attributes.
-func (b *tab) lacksCanaries() {
+// wantNoCanaries checks the whole document, including its title and its attributes.
+func (b *browserTab) wantNoCanaries() {
 	b.Helper()
-	if found := jobTexts.FindString(b.eval("document.documentElement.outerHTML")); found != "" {
+	if found := canaryPattern.FindString(b.eval("document.documentElement.outerHTML")); found != "" {
 		b.Errorf("%s has %s", b.eval("location.href"), found)
 	}
 }
 
-// fetches requests an address from within the page, and checks the status.
-func (b *tab) fetches(method, address string, status int) {
+// wantFetchStatus requests an address from within the page, and checks the status.
+func (b *browserTab) wantFetchStatus(method, address string, status int) {
 	b.Helper()
 	if got := b.eval(fmt.Sprintf("fetch(%q, {method: %q}).then(r => r.status)", address, method)); got != fmt.Sprint(status) {
 		b.Errorf("%s %s: status %s, want %d", method, address, got, status)
 	}
 }
 
-func TestBrowserOnASharedPage(t *testing.T) {
-	w := parallel(t, map[string]string{"SECRET4.csv": "v\nSECRET1\n"})
+func TestBrowser_SharedPageIsReadOnlyAndRedacted(t *testing.T) {
+	w := newParallelEnv(t, map[string]string{"SECRET4.csv": "v\nSECRET1\n"})
 	b, c := w.newBrowser(), w.newCluster(0)
-	c.start("w1", "--slots", "2", "--label", "rack=SECRET5")
-	query := c.begin("SELECT v::INT FROM input", "SECRET4.csv")
-	program := c.begin("--retries", "0", "--shell", "--command", "echo SECRET$((1+1)) >&2; exit 1; : {}", ":::", "SECRET3")
-	c.ends(query, "failed")
-	c.ends(program, "failed")
-	c.fifo("SECRET6")
-	running := c.begin("--name", "nightly", "--command", "cat {}", ":::", "SECRET6")
+	c.startWorker("w1", "--slots", "2", "--label", "rack=SECRET5")
+	query := c.submitAsync("SELECT v::INT FROM input", "SECRET4.csv")
+	program := c.submitAsync("--retries", "0", "--shell", "--command", "echo SECRET$((1+1)) >&2; exit 1; : {}", ":::", "SECRET3")
+	c.awaitJobEnd(query, "failed")
+	c.awaitJobEnd(program, "failed")
+	c.makeFIFO("SECRET6")
+	running := c.submitAsync("--name", "nightly", "--command", "cat {}", ":::", "SECRET6")
 
 	// The private page has the canaries, so their absence below is the shared page's doing.
-	own := c.firstPage(c.web())
-	c.pageHas(c.request(http.StatusOK, own), "SECRET1", "SECRET2", "v::INT")
-	c.pageHas(c.request(http.StatusOK, own+"jobs/"+program), "SECRET3")
+	own := c.followLink(c.startWebOnLoopback())
+	c.wantPageText(c.fetchPage(http.StatusOK, own), "SECRET1", "SECRET2", "v::INT")
+	c.wantPageText(c.fetchPage(http.StatusOK, own+"jobs/"+program), "SECRET3")
 
 	web, link := c.startWeb("--page", "127.0.0.1:0", "--share", "team.key")
 	page, err := url.Parse(link)
 	b.must(nil, err)
-	proxy := w.proxy(page)
+	proxy := w.startTLSProxy(page)
 	root := proxy + page.Path
 
 	for _, path := range []string{"/", "/cluster", "/jobs/" + running, "/ABCDEFGHIJKLMNOPQRSTUVWXYZ/"} {
 		b.open(proxy + path)
-		b.sees("#problem", "needs its link")
+		b.awaitText("#problem", "needs its link")
 		if text := b.eval("document.body.textContent"); strings.Contains(text, running) || strings.Contains(text, "w1") {
 			t.Errorf("without the secret, %s shows %s", path, text)
 		}
@@ -79,40 +79,40 @@ func TestBrowserOnASharedPage(t *testing.T) {
 	b.consoleErrors() // discard those about the status 401
 
 	b.open(strings.TrimSuffix(root, "/"))
-	b.sees("#active", "nightly")
-	b.sees("#ended", query, program)
-	b.lacksCanaries()
-	b.check("shared-jobs")
+	b.awaitText("#active", "nightly")
+	b.awaitText("#ended", query, program)
+	b.wantNoCanaries()
+	b.auditPage("shared-jobs")
 	for _, id := range []string{query, program, running} {
-		b.leave(`document.querySelector('a[href$="jobs/%s"]').click()`, id)
-		b.sees("#head", id)
-		b.sees("#timeline", "w1")
+		b.navigateByScript(`document.querySelector('a[href$="jobs/%s"]').click()`, id)
+		b.awaitText("#head", id)
+		b.awaitText("#timeline", "w1")
 		if id != running {
-			b.sees("#failure b", ".")
+			b.awaitText("#failure b", ".")
 		}
-		b.lacksCanaries()
+		b.wantNoCanaries()
 		if id == query {
-			b.check("shared-job")
+			b.auditPage("shared-job")
 		}
-		b.leave("document.querySelector('nav a').click()")
+		b.navigateByScript("document.querySelector('nav a').click()")
 	}
-	b.leave(`document.querySelector('a[href$="cluster"]').click()`)
-	b.sees("#workers", "w1")
-	b.lacksCanaries()
-	b.leave(`document.querySelector('#worker-w1 a').click()`)
-	b.sees("#batches", running)
-	b.sees("#failures", query, program)
-	b.lacksCanaries()
-	b.leave(`document.querySelector('a[href$="cluster"]').click()`)
+	b.navigateByScript(`document.querySelector('a[href$="cluster"]').click()`)
+	b.awaitText("#workers", "w1")
+	b.wantNoCanaries()
+	b.navigateByScript(`document.querySelector('#worker-w1 a').click()`)
+	b.awaitText("#batches", running)
+	b.awaitText("#failures", query, program)
+	b.wantNoCanaries()
+	b.navigateByScript(`document.querySelector('a[href$="cluster"]').click()`)
 
 	for _, path := range []string{"bad", "jobs/" + program + "/logs", "jobs/" + program + "/report"} {
-		b.fetches(http.MethodGet, root+path, http.StatusNotFound)
+		b.wantFetchStatus(http.MethodGet, root+path, http.StatusNotFound)
 	}
 	for _, path := range []string{
 		"jobs/" + running + "/pause", "jobs/" + running + "/resume", "jobs/" + running + "/cancel", "jobs/" + program + "/retry",
 		"workers/w1/cordon", "workers/w1/uncordon", "workers/w1/drain",
 	} {
-		b.fetches(http.MethodPost, root+path, http.StatusNotFound)
+		b.wantFetchStatus(http.MethodPost, root+path, http.StatusNotFound)
 	}
 	if job := c.job(running); job.GetPaused() || job.GetEnded() != nil || c.workerState("w1") != "ready" {
 		t.Errorf("the worker is %s, and the job is %v", c.workerState("w1"), job)
@@ -121,17 +121,17 @@ func TestBrowserOnASharedPage(t *testing.T) {
 	// The open tab outlives a restart of the page, and one of the coordinator.
 	const offline = "document.getElementById('offline').hidden == %v"
 	web.kill()
-	b.until(offline, false)
+	b.awaitCondition(offline, false)
 	web, again := c.startWeb("--page", page.Host, "--share", "team.key")
 	if again != link {
 		t.Errorf("the link was %s, and is now %s", link, again)
 	}
-	b.until(offline, true)
+	b.awaitCondition(offline, true)
 	c.coordinator.kill()
-	b.until(offline, false)
-	c.coordinator = c.startCoordinator(c.server(), c.gossip())
-	c.start("w2")
-	b.sees("#workers", "w2")
+	b.awaitCondition(offline, false)
+	c.coordinator = c.startCoordinator(c.serverAddress(), c.gossipAddress())
+	c.startWorker("w2")
+	b.awaitText("#workers", "w2")
 	c.waitForLog(web, "no data from the coordinator")
 	if strings.Contains(web.log.String(), strings.Trim(page.Path, "/")) {
 		t.Errorf("the log has the secret:\n%s", web.log)

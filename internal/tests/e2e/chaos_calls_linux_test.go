@@ -22,13 +22,13 @@ import (
 const callInterval, callTimeout = 500 * time.Millisecond, 3 * time.Second
 
 // dialFromClient returns a client for the coordinators on some hosts. Its connections begin on the host "client".
-func (s *netSite) dialFromClient(hosts ...string) *api.Client {
+func (s *netCluster) dialFromClient(hosts ...string) *api.Client {
 	var addresses []string
 	for _, host := range hosts {
 		addresses = append(addresses, s.addresses[host]+":7400")
 	}
 	dialer := grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
-		return inNamespace(s.net.prefix+"client", func() (net.Conn, error) { return new(net.Dialer).DialContext(ctx, "tcp", address) })
+		return inNamespace(s.net.namespacePrefix+"client", func() (net.Conn, error) { return new(net.Dialer).DialContext(ctx, "tcp", address) })
 	})
 	return must.Get(api.Dial(strings.Join(addresses, ","), api.WithPKI(s.path("pki"), "operator"), api.WithGRPC(dialer)))
 }
@@ -40,20 +40,20 @@ type leadership struct {
 }
 
 // awaitHealthy waits until both coordinators agree on the leader, and the given workers are ready.
-func (s *netSite) awaitHealthy(workers ...string) leadership {
+func (s *netCluster) awaitHealthy(workers ...string) leadership {
 	s.Helper()
 	for began := time.Now(); ; <-time.After(callInterval) {
 		roles, err := s.checkHealth(workers)
 		if err == nil {
 			return roles
 		}
-		if time.Since(began) > s.patience {
+		if time.Since(began) > s.waitTimeout {
 			s.Fatalf("the cluster has not recovered: %v", err)
 		}
 	}
 }
 
-func (s *netSite) checkHealth(workers []string) (leadership, error) {
+func (s *netCluster) checkHealth(workers []string) (leadership, error) {
 	ctx, cancel := context.WithTimeout(s.Context(), callTimeout)
 	defer cancel()
 	var roles leadership

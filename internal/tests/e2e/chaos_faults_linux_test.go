@@ -19,7 +19,7 @@ const (
 )
 
 // faultInjector starts a fault on a host. The peer matters only in peerLayer.
-type faultInjector func(s *netSite, host, peer string) (repair func())
+type faultInjector func(s *netCluster, host, peer string) (repair func())
 
 // chaosFault is a kind of fault that a host can have.
 type chaosFault struct {
@@ -28,8 +28,8 @@ type chaosFault struct {
 	inject faultInjector
 }
 
-// isolation cuts a host off from the network. A coordinator keeps its access to the store.
-var isolation = chaosFault{"isolation", linkLayer, linkInjector(from|to, fault{loss: 1})}
+// isolationFault cuts a host off from the network. A coordinator keeps its access to the store.
+var isolationFault = chaosFault{"isolation", linkLayer, linkInjector(outgoing|incoming, linkFault{lossRate: 1})}
 
 const slowLink = "slow link"
 
@@ -39,18 +39,18 @@ const storeTempFolder = "/.aside/"
 var chaosFaults = []chaosFault{
 	{"kill", processLayer, injectKill},
 	{"freeze", processLayer, injectFreeze},
-	isolation,
-	{"all outgoing packets dropped", linkLayer, linkInjector(from, fault{loss: 1})},
-	{"all incoming packets dropped", linkLayer, linkInjector(to, fault{loss: 1})},
-	{"large outgoing packets dropped", linkLayer, linkInjector(from, wrongMTU)},
-	{"large incoming packets dropped", linkLayer, linkInjector(to, wrongMTU)},
+	isolationFault,
+	{"all outgoing packets dropped", linkLayer, linkInjector(outgoing, linkFault{lossRate: 1})},
+	{"all incoming packets dropped", linkLayer, linkInjector(incoming, linkFault{lossRate: 1})},
+	{"large outgoing packets dropped", linkLayer, linkInjector(outgoing, wrongMTU)},
+	{"large incoming packets dropped", linkLayer, linkInjector(incoming, wrongMTU)},
 	// A wrong MTU also blocks TLS handshakes, so its worker soon drops out. With these faults, a worker keeps taking work.
-	{"long outgoing transfers stall", linkLayer, linkInjector(from, fault{stallAfterBytes: 500_000})},
-	{"long incoming transfers stall", linkLayer, linkInjector(to, fault{stallAfterBytes: 500_000})},
-	{"resets", linkLayer, linkInjector(from|to, fault{resets: 0.05})},
-	{slowLink, linkLayer, linkInjector(from|to, fault{bytesPerSecond: 200_000, delay: 40 * time.Millisecond})},
-	{"partition", peerLayer, partitionInjector(from | to)},
-	{"one-way partition", peerLayer, partitionInjector(from)},
+	{"long outgoing transfers stall", linkLayer, linkInjector(outgoing, linkFault{stallAfterBytes: 500_000})},
+	{"long incoming transfers stall", linkLayer, linkInjector(incoming, linkFault{stallAfterBytes: 500_000})},
+	{"resets", linkLayer, linkInjector(outgoing|incoming, linkFault{resetRate: 0.05})},
+	{slowLink, linkLayer, linkInjector(outgoing|incoming, linkFault{bytesPerSecond: 200_000, delay: 40 * time.Millisecond})},
+	{"partition", peerLayer, partitionInjector(outgoing | incoming)},
+	{"one-way partition", peerLayer, partitionInjector(outgoing)},
 	{"slow store", storeLayer, mountInjector("store", fileFault{events: fileOpens, delay: 300 * time.Millisecond})},
 	{"failing store", storeLayer, mountInjector("store", fileFault{events: allOpens, errno: syscall.EIO})},
 	{"hung store", storeLayer, mountInjector("store", fileFault{events: allOpens, delay: untilRepair})},
@@ -64,32 +64,32 @@ func faultsInLayers(layers ...faultLayer) []chaosFault {
 	return slices.DeleteFunc(slices.Clone(chaosFaults), func(f chaosFault) bool { return !slices.Contains(layers, f.layer) })
 }
 
-func injectKill(s *netSite, host, _ string) func() {
+func injectKill(s *netCluster, host, _ string) func() {
 	s.powerOff(host)
 	return func() { s.boot(host) }
 }
 
-func injectFreeze(s *netSite, host, _ string) func() {
+func injectFreeze(s *netCluster, host, _ string) func() {
 	s.net.signalHost(host, syscall.SIGSTOP)
 	return func() { s.net.signalHost(host, syscall.SIGCONT) }
 }
 
-func linkInjector(w way, f fault) faultInjector {
-	return func(s *netSite, host, _ string) func() {
-		s.net.spoil(host, w, f)
-		return func() { s.net.spoil(host, w, fault{}) }
+func linkInjector(w linkDirection, f linkFault) faultInjector {
+	return func(s *netCluster, host, _ string) func() {
+		s.net.setLinkFault(host, w, f)
+		return func() { s.net.setLinkFault(host, w, linkFault{}) }
 	}
 }
 
-func partitionInjector(w way) faultInjector {
-	return func(s *netSite, host, peer string) func() {
-		s.net.setApart(host, peer, w, true)
-		return func() { s.net.setApart(host, peer, w, false) }
+func partitionInjector(w linkDirection) faultInjector {
+	return func(s *netCluster, host, peer string) func() {
+		s.net.setPartition(host, peer, w, true)
+		return func() { s.net.setPartition(host, peer, w, false) }
 	}
 }
 
 func mountInjector(folder string, f fileFault) faultInjector {
-	return func(s *netSite, host, _ string) func() { return s.breakMount(host, folder, f) }
+	return func(s *netCluster, host, _ string) func() { return s.breakMount(host, folder, f) }
 }
 
 // faultsByTarget lists the faults that each target can have. Coordinators are named by their role when a fault begins.
@@ -119,27 +119,27 @@ func (f targetedFault) String() string {
 	return f.target + ": " + f.name
 }
 
-func drawOne[T any](draw *rand.Rand, choices ...T) T { return choices[draw.IntN(len(choices))] }
+func pickRandom[T any](draw *rand.Rand, choices ...T) T { return choices[draw.IntN(len(choices))] }
 
-// drawFaults chooses the temporary faults of a wave, each with a different target. It spares w3, which is reserved
+// pickFaults chooses the temporary faults of a wave, each with a different target. It spares w3, which is reserved
 // for the permanent fault.
-func drawFaults(draw *rand.Rand) []targetedFault {
+func pickFaults(draw *rand.Rand) []targetedFault {
 	// Half of the waves begin with a fault that a uniform choice would make too rare.
 	var faults []targetedFault
 	if draw.IntN(2) == 0 {
-		faults = append(faults, drawOne(draw,
-			targetedFault{chaosFault: isolation, target: drawOne(draw, "leader", "standby")},
-			targetedFault{chaosFault: drawOne(draw, faultsByTarget["standby"]...), target: "standby", peer: "leader"},
-			targetedFault{chaosFault: drawOne(draw, faultsInLayers(storeLayer)...), target: bothCoordinators},
-			targetedFault{chaosFault: drawOne(draw, faultsInLayers(inputLayer)...), target: "w1"},
+		faults = append(faults, pickRandom(draw,
+			targetedFault{chaosFault: isolationFault, target: pickRandom(draw, "leader", "standby")},
+			targetedFault{chaosFault: pickRandom(draw, faultsByTarget["standby"]...), target: "standby", peer: "leader"},
+			targetedFault{chaosFault: pickRandom(draw, faultsInLayers(storeLayer)...), target: bothCoordinators},
+			targetedFault{chaosFault: pickRandom(draw, faultsInLayers(inputLayer)...), target: "w1"},
 		))
 	}
 
 	targets := []string{"leader", "standby", "client", "w1", "w2"}
 	draw.Shuffle(len(targets), func(i, j int) { targets[i], targets[j] = targets[j], targets[i] })
-	for i, count := 0, drawOne(draw, 1, 1, 2, 3); len(faults) < count; i++ {
+	for i, count := 0, pickRandom(draw, 1, 1, 2, 3); len(faults) < count; i++ {
 		if len(faults) == 0 || faults[0].target != targets[i] {
-			faults = append(faults, targetedFault{drawOne(draw, faultsByTarget[targets[i]]...), targets[i], targets[i+1]})
+			faults = append(faults, targetedFault{pickRandom(draw, faultsByTarget[targets[i]]...), targets[i], targets[i+1]})
 		}
 	}
 	return faults

@@ -36,7 +36,7 @@ const (
 
 // mountTmpfs creates a folder that is a mount of its own, as breakMount requires. Hosts see the mount only if they
 // boot afterwards.
-func (w *world) mountTmpfs(folder string) {
+func (w *testEnv) mountTmpfs(folder string) {
 	w.Helper()
 	must.OK(w, os.MkdirAll(w.path(folder), 0o755))
 	if err := unix.Mount("none", w.path(folder), "tmpfs", 0, "mode=700"); err != nil {
@@ -46,7 +46,7 @@ func (w *world) mountTmpfs(folder string) {
 }
 
 // breakMount applies a fault to a running host's view of a folder from mountTmpfs.
-func (s *netSite) breakMount(host, folder string, f fileFault) (repair func()) {
+func (s *netCluster) breakMount(host, folder string, f fileFault) (repair func()) {
 	s.Helper()
 	fd, err := unix.FanotifyInit(unix.FAN_CLASS_PRE_CONTENT|unix.FAN_NONBLOCK|unix.FAN_CLOEXEC, unix.O_RDONLY|unix.O_CLOEXEC)
 	must.OK(s, err)

@@ -66,12 +66,12 @@ func (r *chaosRound) prepareJobs() []chaosJob {
 	}}
 }
 
-// stormOutlasts waits for some time, but returns false as soon as the storm or the round is over.
-func (r *chaosRound) stormOutlasts(ctx context.Context, wait time.Duration) bool {
+// sleepDuringStorm waits for some time, but returns false as soon as the storm or the round is over.
+func (r *chaosRound) sleepDuringStorm(ctx context.Context, wait time.Duration) bool {
 	select {
 	case <-time.After(wait):
 		return true
-	case <-r.calm:
+	case <-r.stormEnded:
 	case <-ctx.Done():
 	}
 	return false
@@ -81,13 +81,13 @@ func (r *chaosRound) stormOutlasts(ctx context.Context, wait time.Duration) bool
 // permanent fault when no other fault can free it.
 func (r *chaosRound) repeatJob(ctx context.Context, job chaosJob, draw *rand.Rand) {
 	for n, stormy := 1, true; stormy && ctx.Err() == nil; n++ {
-		stormy = r.stormOutlasts(ctx, time.Duration(1+draw.IntN(12))*time.Second)
+		stormy = r.sleepDuringStorm(ctx, time.Duration(1+draw.IntN(12))*time.Second)
 		r.runJob(ctx, job, fmt.Sprint(job.kind, "-", n))
 	}
 }
 
-// conclude counts a job, and fails the test if the job has an error.
-func (r *chaosRound) conclude(kind, name string, err error) {
+// recordJobResult counts a job, and fails the test if the job has an error.
+func (r *chaosRound) recordJobResult(kind, name string, err error) {
 	if err != nil {
 		r.count("stuck, failed or wrong job: " + kind)
 		r.Errorf("seed %d, job %s: %v\n%s", r.seed, name, err, r.diagnose(name))
@@ -99,8 +99,8 @@ func (r *chaosRound) conclude(kind, name string, err error) {
 // runJob runs a job with one command, which it never repeats, and checks the result. It leaves a failure to
 // checkFailedCommands.
 func (r *chaosRound) runJob(ctx context.Context, job chaosJob, name string) {
-	cmd := exec.CommandContext(ctx, r.program, append([]string{"submit", "-q", "--wait", "--name", name}, job.args...)...)
-	cmd.Dir, cmd.Env = r.dir, r.folders.Env(r.world.env...)
+	cmd := exec.CommandContext(ctx, r.binary, append([]string{"submit", "-q", "--wait", "--name", name}, job.args...)...)
+	cmd.Dir, cmd.Env = r.dir, r.folders.Env(r.testEnv.extraEnv...)
 	var stderr strings.Builder
 	cmd.Stderr = &stderr
 	began := time.Now()
@@ -108,11 +108,11 @@ func (r *chaosRound) runJob(ctx context.Context, job chaosJob, name string) {
 
 	switch {
 	case err == nil:
-		r.conclude(job.kind, name, compareResult(string(out), job.want))
+		r.recordJobResult(job.kind, name, compareResult(string(out), job.want))
 	case ctx.Err() != nil:
-		r.conclude(job.kind, name, fmt.Errorf("%w\n%s", errStuck, &stderr))
+		r.recordJobResult(job.kind, name, fmt.Errorf("%w\n%s", errStuck, &stderr))
 	case cmd.ProcessState.ExitCode() != 1:
-		r.conclude(job.kind, name, fmt.Errorf("%w\n%s", err, &stderr))
+		r.recordJobResult(job.kind, name, fmt.Errorf("%w\n%s", err, &stderr))
 	default:
 		r.mu.Lock()
 		defer r.mu.Unlock()
@@ -123,7 +123,7 @@ func (r *chaosRound) runJob(ctx context.Context, job chaosJob, name string) {
 // checkFailedCommands fails the test for each failure that the documentation doesn't predict. It runs at the end of a
 // round, when the cluster can tell what became of the commands' jobs.
 func (r *chaosRound) checkFailedCommands(waves []chaosWave) {
-	ctx, cancel := context.WithTimeout(r.Context(), r.patience)
+	ctx, cancel := context.WithTimeout(r.Context(), r.waitTimeout)
 	defer cancel()
 	jobs, err := r.client.List(ctx, 1000)
 	must.OK(r, err)
@@ -137,7 +137,7 @@ func (r *chaosRound) checkFailedCommands(waves []chaosWave) {
 			c.began.UTC().Format(time.TimeOnly), c.ended.UTC().Format(time.TimeOnly), strings.TrimSpace(c.stderr))
 		reason := findPrediction(c, jobsByName[c.jobName], waves)
 		if reason == "" {
-			r.conclude(c.kind, c.jobName, failure)
+			r.recordJobResult(c.kind, c.jobName, failure)
 			continue
 		}
 		r.count("predicted failure: " + reason)
@@ -151,8 +151,8 @@ func (r *chaosRound) beginStream() {
 	r.write("data/in/log.csv", "n\n1\n")
 	r.write("stream.yaml", `{source: {files: [data/in/log.csv], format: csv}, follow: {}, stages: [{sql: SELECT n FROM input}],
   sink: {format: csv, files: {folder: data/copy, every: 2s}}}`)
-	r.begin("--name", "stream", "stream.yaml")
-	r.eventually("the stream has written its first row", func() bool { return len(r.parts("data/copy")) > 0 })
+	r.submitAsync("--name", "stream", "stream.yaml")
+	r.eventually("the stream has written its first row", func() bool { return len(r.readPartWords("data/copy")) > 0 })
 }
 
 // runStream appends numbers to the stream's input during the storm, and checks that each of them is copied once.
@@ -163,13 +163,13 @@ func (r *chaosRound) runStream(ctx context.Context) error {
 	}
 	defer log.Close()
 	want := []string{"1"}
-	for r.stormOutlasts(ctx, time.Second) {
+	for r.sleepDuringStorm(ctx, time.Second) {
 		want = append(want, fmt.Sprint(len(want)+1))
 		if _, err := fmt.Fprintln(log, len(want)); err != nil {
 			return err
 		}
 	}
-	for !slices.Contains(r.parts("data/copy"), fmt.Sprint(len(want))) {
+	for !slices.Contains(r.readPartWords("data/copy"), fmt.Sprint(len(want))) {
 		if job, _ := r.client.Get(ctx, "stream"); job.GetState() == pb.JobState_JOB_STATE_FAILED {
 			return errors.New("the stream has failed")
 		}
@@ -182,7 +182,7 @@ func (r *chaosRound) runStream(ctx context.Context) error {
 	if got := r.run("cancel", "stream"); got.status != 0 {
 		return fmt.Errorf("cancel: %+v", got)
 	}
-	got := slices.DeleteFunc(r.parts("data/copy"), func(word string) bool { return word == "n" })
+	got := slices.DeleteFunc(r.readPartWords("data/copy"), func(word string) bool { return word == "n" })
 	slices.Sort(want)
 	return compareResult(strings.Join(got, " "), strings.Join(want, " "))
 }

@@ -16,9 +16,9 @@ import (
 )
 
 var (
-	chaosTime     = flag.Duration("chaos", 0, "how long TestChaos keeps starting rounds; 0 skips it")
-	chaosSeed     = flag.Uint64("chaos-seed", 0, "the seed of the first round of TestChaos; 0 picks one at random")
-	chaosPatience = flag.Duration("chaos-patience", 15*time.Minute, "how long after a round's last fault a job counts as stuck")
+	chaosTime         = flag.Duration("chaos", 0, "how long TestChaos_JobsEndExactlyUnderRandomFaults keeps starting rounds; 0 skips it")
+	chaosSeed         = flag.Uint64("chaos-seed", 0, "the seed of the first round of TestChaos_JobsEndExactlyUnderRandomFaults; 0 picks one at random")
+	chaosStuckTimeout = flag.Duration("chaos-patience", 15*time.Minute, "how long after a round's last fault a job counts as stuck")
 )
 
 // stormTime is how long a round injects faults and submits jobs. Rounds are short because a later kill or failover
@@ -27,7 +27,7 @@ const stormTime = 90 * time.Second
 
 // With default flags, every job ends with an exact result despite random faults, unless the documentation predicts
 // its failure. CONTRIBUTING.md explains how to run this test.
-func TestChaos(t *testing.T) {
+func TestChaos_JobsEndExactlyUnderRandomFaults(t *testing.T) {
 	if *chaosTime == 0 {
 		t.Skip("SKIPPED: make chaos runs this test")
 	}
@@ -41,11 +41,11 @@ func TestChaos(t *testing.T) {
 	for began := time.Now(); time.Since(began) < *chaosTime && !t.Failed(); seed++ {
 		var r *chaosRound
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
-			w := place(t, nil)
+			w := newLongEnv(t, nil)
 			w.mountTmpfs("store")
 			w.mountTmpfs("data/in")
-			r = &chaosRound{netSite: newTLSSite(w, "w1", "w2", "w3"), seed: seed, counts: counts, availability: availability}
-			r.play()
+			r = &chaosRound{netCluster: newTLSNetCluster(w, "w1", "w2", "w3"), seed: seed, counts: counts, availability: availability}
+			r.runRound()
 		})
 		if r == nil {
 			t.Fatal("the cluster did not start")
@@ -59,9 +59,9 @@ func TestChaos(t *testing.T) {
 
 // chaosRound is one cluster's life: a storm of faults and jobs, followed by a wait for the jobs that remain.
 type chaosRound struct {
-	*netSite
+	*netCluster
 	seed         uint64
-	calm         chan struct{} // closed once all temporary faults have been repaired
+	stormEnded   chan struct{} // closed once all temporary faults have been repaired
 	history      []string      // the faults and their repairs
 	client       *api.Client
 	availability availabilityReport // of all rounds
@@ -71,7 +71,7 @@ type chaosRound struct {
 	failedCommands []failedCommand
 }
 
-func (r *chaosRound) play() {
+func (r *chaosRound) runRound() {
 	began := time.Now()
 	defer func() {
 		r.Logf("the round took %v:\n%s", time.Since(began).Round(time.Second), strings.Join(r.history, "\n"))
@@ -81,7 +81,7 @@ func (r *chaosRound) play() {
 	}()
 	r.client = r.dialFromClient("c1", "c2")
 	defer r.client.Close()
-	r.calm = make(chan struct{})
+	r.stormEnded = make(chan struct{})
 	jobs := r.prepareJobs()
 	r.beginStream()
 
@@ -92,11 +92,11 @@ func (r *chaosRound) play() {
 	for i, job := range jobs {
 		clients.Go(func() { r.repeatJob(ctx, job, rand.New(rand.NewPCG(r.seed, uint64(i+1)))) })
 	}
-	clients.Go(func() { r.conclude("stream", "stream", r.runStream(ctx)) })
+	clients.Go(func() { r.recordJobResult("stream", "stream", r.runStream(ctx)) })
 
-	waves := r.storm(rand.New(rand.NewPCG(r.seed, 0)))
-	close(r.calm)
-	defer time.AfterFunc(*chaosPatience, giveUp).Stop()
+	waves := r.runStorm(rand.New(rand.NewPCG(r.seed, 0)))
+	close(r.stormEnded)
+	defer time.AfterFunc(*chaosStuckTimeout, giveUp).Stop()
 	clients.Wait()
 	r.checkFailedCommands(waves)
 }
@@ -107,16 +107,16 @@ func (r *chaosRound) count(what string) {
 	r.counts[what]++
 }
 
-// record adds an event to the history. Its time is in UTC, whatever the zones of the test and the processes are.
-func (r *chaosRound) record(format string, args ...any) {
+// recordEvent adds an event to the history. Its time is in UTC, whatever the zones of the test and the processes are.
+func (r *chaosRound) recordEvent(format string, args ...any) {
 	r.history = append(r.history, time.Now().UTC().Format("15:04:05.000Z ")+fmt.Sprintf(format, args...))
 }
 
-// storm injects waves of temporary faults, and lets the cluster recover after each, so that a failure or a failover can
+// runStorm injects waves of temporary faults, and lets the cluster recover after each, so that a failure or a failover can
 // be attributed to a wave. The kind of w3's permanent fault rotates with the seed, so that consecutive rounds cover
 // every kind, and also its absence. The schedule adds up its own durations instead of reading the clock, which makes it
 // depend on the seed alone.
-func (r *chaosRound) storm(draw *rand.Rand) (waves []chaosWave) {
+func (r *chaosRound) runStorm(draw *rand.Rand) (waves []chaosWave) {
 	pending := faultsByTarget["w3"][r.seed%uint64(len(faultsByTarget["w3"])+1):]
 	permanentAt := time.Duration(draw.Int64N(int64(stormTime * 2 / 3)))
 	var permanent []targetedFault
@@ -125,21 +125,21 @@ func (r *chaosRound) storm(draw *rand.Rand) (waves []chaosWave) {
 
 	for elapsed := time.Duration(0); elapsed < stormTime; {
 		// These lengths lie on both sides of the timeouts for heartbeats, leases, absent workers and keepalive.
-		length := drawOne[time.Duration](draw, 1, 2, 2, 3, 5, 5, 8, 12, 20, 45) * time.Second
+		length := pickRandom[time.Duration](draw, 1, 2, 2, 3, 5, 5, 8, 12, 20, 45) * time.Second
 		pause := time.Duration(2000+draw.IntN(6000)) * time.Millisecond
 		elapsed += length + pause
 		if permanent == nil && len(pending) > 0 && elapsed > permanentAt {
-			f := targetedFault{pending[0], "w3", drawOne(draw, "leader", "w1")}
+			f := targetedFault{pending[0], "w3", pickRandom(draw, "leader", "w1")}
 			r.count("permanent fault: " + f.name)
-			r.record("permanently: %v", f)
+			r.recordEvent("permanently: %v", f)
 			r.injectFaults(roles, f)
 			permanent = []targetedFault{f}
 			workers = []string{"w1", "w2"}
 		}
 
-		faults := drawFaults(draw)
+		faults := pickFaults(draw)
 		wave := chaosWave{faults: slices.Concat(faults, permanent), began: time.Now()}
-		r.record("for %v, while %s leads term %d: %q", length, roles.leader, roles.term, faults)
+		r.recordEvent("for %v, while %s leads term %d: %q", length, roles.leader, roles.term, faults)
 		repair := r.injectFaults(roles, faults...)
 		waitForCalls := r.startCalls(length)
 		<-time.After(length)
@@ -150,7 +150,7 @@ func (r *chaosRound) storm(draw *rand.Rand) (waves []chaosWave) {
 		wave.recovered = time.Now()
 		calls := waitForCalls()
 		r.availability.add(faults, calls)
-		r.record("  recovered; %v calls succeeded", calls)
+		r.recordEvent("  recovered; %v calls succeeded", calls)
 		<-paused
 
 		before := roles
@@ -183,7 +183,7 @@ func (r *chaosRound) injectFaults(roles leadership, faults ...targetedFault) (re
 	var repairs []func()
 	for _, f := range faults {
 		for _, host := range strings.Fields(toHosts.Replace(f.target)) {
-			repairs = append(repairs, f.inject(r.netSite, host, toHosts.Replace(f.peer)))
+			repairs = append(repairs, f.inject(r.netCluster, host, toHosts.Replace(f.peer)))
 		}
 	}
 	return func() {

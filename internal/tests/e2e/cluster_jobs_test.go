@@ -9,8 +9,8 @@ import (
 	"testing"
 )
 
-// sales returns CSV files with varied rows, so that no two batches have the same content.
-func sales(files, rows int) map[string]string {
+// salesFiles returns CSV files with varied rows, so that no two batches have the same content.
+func salesFiles(files, rows int) map[string]string {
 	all := map[string]string{}
 	for i := range files {
 		var b strings.Builder
@@ -24,9 +24,9 @@ func sales(files, rows int) map[string]string {
 }
 
 // With a fixed batch size, a job gives the same bytes in one process and on a cluster.
-func TestClusterAnswersAlike(t *testing.T) {
+func TestCluster_ResultsMatchLocalRun(t *testing.T) {
 	needSQL(t)
-	files := sales(6, 2000)
+	files := salesFiles(6, 2000)
 	files["group.yaml"] = `
 name: totals
 source: {files: [sales/*.csv]}
@@ -44,7 +44,7 @@ stages:
     command_options: {ok_exit: [0, 1]}
   - sql: SELECT count(*) AS n, min(line) AS low FROM input
 `
-	w := parallel(t, files)
+	w := newParallelEnv(t, files)
 	c := w.newCluster(3)
 	for name, args := range map[string][]string{
 		"a job file":    {"group.yaml"},
@@ -62,7 +62,7 @@ stages:
 	} {
 		t.Run(name, func(t *testing.T) {
 			here := w.run(append([]string{"run", "-q"}, args...)...)
-			there := c.submit(append([]string{"-q"}, args...)...)
+			there := c.submitAndWait(append([]string{"-q"}, args...)...)
 			if here.status != 0 || there.status != 0 || here.stdout != there.stdout {
 				t.Errorf("here: %d\n%.1500s\n%s\nthere: %d\n%.1500s\n%s", here.status, here.stdout, here.stderr, there.status, there.stdout, there.stderr)
 			}
@@ -71,31 +71,31 @@ stages:
 }
 
 // A cluster writes the same output files as one process, and they all appear at once.
-func TestClusterWritesFiles(t *testing.T) {
+func TestCluster_OutputFilesMatchLocalRun(t *testing.T) {
 	needSQL(t)
-	w := parallel(t, sales(4, 500))
+	w := newParallelEnv(t, salesFiles(4, 500))
 	c := w.newCluster(3)
 	args := []string{"--batch", "1/10", "--sql", "SELECT * FROM input WHERE amount % 2 = 1", "--output-format", "csv", "sales/*.csv"}
-	w.done(w.run(append([]string{"run", "-q", "--output", "here"}, args...)...), "")
-	w.done(c.submit(append([]string{"-q", "--output", "there"}, args...)...), "")
-	if here, there := w.written("here"), w.written("there"); len(here) != 10 || !slices.Equal(here, there) {
+	w.wantSuccess(w.run(append([]string{"run", "-q", "--output", "here"}, args...)...), "")
+	w.wantSuccess(c.submitAndWait(append([]string{"-q", "--output", "there"}, args...)...), "")
+	if here, there := w.readCommittedOutput("here"), w.readCommittedOutput("there"); len(here) != 10 || !slices.Equal(here, there) {
 		t.Errorf("here %.2000q, there %.2000q", here, there)
 	}
-	got := c.submit(append([]string{"-q", "--output", "there"}, args...)...)
-	w.fails(got, "there") // fails because the folder already has a result
+	got := c.submitAndWait(append([]string{"-q", "--output", "there"}, args...)...)
+	w.wantFailure(got, "there") // fails because the folder already has a result
 }
 
 // Concurrent jobs don't interfere with each other.
-func TestClusterRunsJobsTogether(t *testing.T) {
+func TestCluster_ConcurrentJobsDoNotInterfere(t *testing.T) {
 	needSQL(t)
-	w := parallel(t, sales(4, 500))
+	w := newParallelEnv(t, salesFiles(4, 500))
 	c := w.newCluster(2)
 	ids := map[string]string{}
 	for i := range 6 {
-		ids[c.begin("--batch", fmt.Sprint("1/", 5+i), "--sql", fmt.Sprintf("SELECT sum(amount * %d) AS s FROM input", i), "sales/*.csv")] = fmt.Sprintf("s\n%d\n", i*1999*1000)
+		ids[c.submitAsync("--batch", fmt.Sprint("1/", 5+i), "--sql", fmt.Sprintf("SELECT sum(amount * %d) AS s FROM input", i), "sales/*.csv")] = fmt.Sprintf("s\n%d\n", i*1999*1000)
 	}
 	for id, want := range ids {
-		w.done(c.run("result", id), want)
+		w.wantSuccess(c.run("result", id), want)
 	}
 	if got := c.run("list", "--json"); strings.Count(got.stdout, `"JOB_STATE_DONE"`) != 6 {
 		t.Errorf("%+v", got)
@@ -103,19 +103,19 @@ func TestClusterRunsJobsTogether(t *testing.T) {
 }
 
 // A small job finishes long before a large job that was submitted earlier.
-func TestSmallJobsNeedNotWait(t *testing.T) {
-	w := parallel(t, nil)
-	w.program = functions
+func TestScheduling_SmallJobOvertakesLargeJob(t *testing.T) {
+	w := newParallelEnv(t, nil)
+	w.binary = functionsBinary
 	c := w.newCluster(0)
 	g := c.newGate()
-	c.start("w1")
-	large := c.begin("--function", "ask", "--batch", "1", w.lines("large", 50))
-	g.next().pass()
-	held := g.next()
-	small := c.begin("--function", "ask", "--batch", "1", w.lines("small", 1))
+	c.startWorker("w1")
+	large := c.submitAsync("--function", "ask", "--batch", "1", w.writeLines("large", 50))
+	g.nextCall().pass()
+	held := g.nextCall()
+	small := c.submitAsync("--function", "ask", "--batch", "1", w.writeLines("small", 1))
 	held.pass()
 	for i := range 50 {
-		q := g.next()
+		q := g.nextCall()
 		q.pass()
 		if strings.HasPrefix(q.line, "small") {
 			break
@@ -125,19 +125,19 @@ func TestSmallJobsNeedNotWait(t *testing.T) {
 			t.Fatalf("the small job waits behind the large one: %s\n%+v\n%+v\n%s", q.line, c.run("get", "--explain", small), c.job(small), c.logs())
 		}
 	}
-	c.ends(small, "done")
-	g.opens()
-	c.ends(large, "done")
+	c.awaitJobEnd(small, "done")
+	g.open()
+	c.awaitJobEnd(large, "done")
 }
 
-// lines writes a file with n lines, and returns its name.
-func (w *world) lines(name string, n int) string {
+// writeLines writes a file with n lines, and returns its name.
+func (w *testEnv) writeLines(name string, n int) string {
 	w.Helper()
-	w.write(name+".txt", strings.Join(numbered(name, n), "\n")+"\n")
+	w.write(name+".txt", strings.Join(numberedLines(name, n), "\n")+"\n")
 	return name + ".txt"
 }
 
-func numbered(name string, n int) []string {
+func numberedLines(name string, n int) []string {
 	all := make([]string, n)
 	for i := range all {
 		all[i] = fmt.Sprintf("%s %03d", name, i)

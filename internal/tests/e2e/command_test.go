@@ -14,12 +14,12 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-func TestCommandsThatCantBeSplit(t *testing.T) {
-	w := parallel(t, map[string]string{"a.txt": "a\n"})
-	w.want(w.run("run", "a.txt", "--command", "echo 'x"), 2, "", "quote that is never closed")
+func TestCommand_UnclosedQuoteIsRefused(t *testing.T) {
+	w := newParallelEnv(t, map[string]string{"a.txt": "a\n"})
+	w.wantExit(w.run("run", "a.txt", "--command", "echo 'x"), 2, "", "quote that is never closed")
 }
 
-func TestCommandsThatFail(t *testing.T) {
+func TestCommand_FailureNamesItsCause(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		args []string
@@ -51,7 +51,7 @@ func TestCommandsThatFail(t *testing.T) {
 			if name == "no JSON" {
 				needSQL(t)
 			}
-			w := parallel(t, map[string]string{"a.txt": "a\n", "script": "echo no line with the interpreter\n"})
+			w := newParallelEnv(t, map[string]string{"a.txt": "a\n", "script": "echo no line with the interpreter\n"})
 			if err := os.Chmod(w.path("script"), 0o755); err != nil {
 				t.Fatal(err)
 			}
@@ -59,11 +59,11 @@ func TestCommandsThatFail(t *testing.T) {
 				w.write("script", "\x01\x02\x03")
 			}
 			got := w.run(append([]string{"run", "--output", "out", "a.txt"}, c.args...)...)
-			w.fails(got, c.said...)
+			w.wantFailure(got, c.said...)
 			if strings.Contains(got.stderr, "level=") {
 				t.Errorf("it is logged besides:\n%s", got.stderr)
 			}
-			if left := w.list("out"); len(left) > 0 {
+			if left := w.listFolder("out"); len(left) > 0 {
 				t.Errorf("left in the output: %v", left)
 			}
 		})
@@ -72,35 +72,35 @@ func TestCommandsThatFail(t *testing.T) {
 
 // A failed command is retried as often as --retries says. The output of failed attempts is not in the
 // result.
-func TestCommandsAreTriedAgain(t *testing.T) {
+func TestCommand_RetryDiscardsFailedOutput(t *testing.T) {
 	const flaky = `cat; echo x >>tries; test $(wc -l <tries) -ge 3`
-	w := parallel(t, map[string]string{"a.txt": "a\n"})
-	w.done(w.run("run", "--retries", "3", "--shell", "--command", flaky, "a.txt"), "a\n", "2 retries")
+	w := newParallelEnv(t, map[string]string{"a.txt": "a\n"})
+	w.wantSuccess(w.run("run", "--retries", "3", "--shell", "--command", flaky, "a.txt"), "a\n", "2 retries")
 	w.write("tries", "")
 	got := w.run("run", "--retries", "3", "--shell", "--command", flaky, "--json", "a.txt")
-	w.done(got, "a\n")
-	if s := w.summary(got.stderr).GetJob().GetStats(); s.GetRetries() != 2 || s.GetCounters().GetRecordsIn() != 1 || s.GetCounters().GetRecordsOut() != 1 {
+	w.wantSuccess(got, "a\n")
+	if s := w.parseSummary(got.stderr).GetJob().GetStats(); s.GetRetries() != 2 || s.GetCounters().GetRecordsIn() != 1 || s.GetCounters().GetRecordsOut() != 1 {
 		t.Errorf("%+v", s)
 	}
 	w.write("tries", "")
 	got = w.run("run", "--shell", "--command", flaky, "--retries", "1", "--json", "a.txt")
-	w.fails(got, "exited with status 1")
-	if s := w.summary(got.stderr).GetJob().GetStats(); s.GetRetries() != 1 {
+	w.wantFailure(got, "exited with status 1")
+	if s := w.parseSummary(got.stderr).GetJob().GetStats(); s.GetRetries() != 1 {
 		t.Errorf("%+v", s)
 	}
 }
 
 // Programs may leave their input unread, or close it.
-func TestCommandsThatDoNotListen(t *testing.T) {
-	w := parallel(t, map[string]string{"a.txt": strings.Repeat("0123456789\n", 1<<20)})
-	w.done(w.run("run", "-q", "--command", "true", "a.txt"), "")
-	w.done(w.run("run", "-q", "--command", "head -c 4", "a.txt"), "0123")
-	w.done(w.run("run", "-q", "--shell", "--command", "exec <&-; echo closed", "a.txt"), "closed\n")
-	w.fails(w.run("run", "-q", "--command", "false", "--retries", "0", "a.txt"), "exited with status 1")
+func TestCommand_MayIgnoreStandardInput(t *testing.T) {
+	w := newParallelEnv(t, map[string]string{"a.txt": strings.Repeat("0123456789\n", 1<<20)})
+	w.wantSuccess(w.run("run", "-q", "--command", "true", "a.txt"), "")
+	w.wantSuccess(w.run("run", "-q", "--command", "head -c 4", "a.txt"), "0123")
+	w.wantSuccess(w.run("run", "-q", "--shell", "--command", "exec <&-; echo closed", "a.txt"), "closed\n")
+	w.wantFailure(w.run("run", "-q", "--command", "false", "--retries", "0", "a.txt"), "exited with status 1")
 }
 
 // When a batch ends, all processes that it has started end too, even if they have been reparented.
-func TestCommandsThatLeaveChildren(t *testing.T) {
+func TestCommand_LeftoverChildrenAreKilled(t *testing.T) {
 	t.Parallel()
 	for name, shell := range map[string]string{
 		"in the background": "sleep 1001 >&- 2>&- & echo done",
@@ -110,25 +110,25 @@ func TestCommandsThatLeaveChildren(t *testing.T) {
 		"deaf":              "(trap '' TERM HUP INT; sleep 1001; sleep 1002) >/dev/null 2>&1 & echo done",
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := parallel(t, map[string]string{"a.txt": "a\n"})
+			w := newParallelEnv(t, map[string]string{"a.txt": "a\n"})
 			if strings.Contains(shell, "setsid") {
 				if _, err := exec.LookPath("setsid"); err != nil {
 					t.Skip("no program setsid")
 				}
 			}
-			w.want(w.run("run", "-q", "--shell", "--command", shell, "a.txt"), 0, "done\n", "left a child process running")
-			w.nothingRuns()
+			w.wantExit(w.run("run", "-q", "--shell", "--command", shell, "a.txt"), 0, "done\n", "left a child process running")
+			w.wantNoProcesses()
 		})
 	}
 }
 
 // A large output is streamed, and not held in memory.
-func TestCommandsThatSayMuch(t *testing.T) {
+func TestCommand_LargeOutputUsesBoundedMemory(t *testing.T) {
 	size := 400 << 20
 	if !longtest.Full() {
 		size = 100 << 20
 	}
-	w := parallel(t, map[string]string{"a.txt": "a\n", "b.txt": "b\n"})
+	w := newParallelEnv(t, map[string]string{"a.txt": "a\n", "b.txt": "b\n"})
 	cmd := w.command("run", "--max-memory", "256MiB", "--json", "--shell", "--command", fmt.Sprintf("yes | head -c %d", size/2), "a.txt", "b.txt")
 	out, err := cmd.StdoutPipe()
 	if err != nil {
@@ -143,42 +143,42 @@ func TestCommandsThatSayMuch(t *testing.T) {
 	if err != nil || n != int64(size) {
 		t.Errorf("%d bytes, want %d: %v", n, size, err)
 	}
-	w.done(ended(cmd, &stderr), "")
-	if peak := w.summary(stderr.String()).GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
+	w.wantSuccess(waitForExit(cmd, &stderr), "")
+	if peak := w.parseSummary(stderr.String()).GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
 		t.Errorf("%d bytes of memory", peak)
 	}
-	noisy := func(bytes int, flag string, said ...string) outcome {
+	noisy := func(bytes int, flag string, said ...string) runResult {
 		got := w.run("run", "-q", flag, "--retries", "0", "--shell", "--command", fmt.Sprintf("yes error | head -c %d >&2; exit 1", bytes), "a.txt")
-		w.fails(got, append(said, "exited with status 1")...)
+		w.wantFailure(got, append(said, "exited with status 1")...)
 		if len(got.stderr) > 32<<10 {
 			t.Errorf("%s: %d bytes of errors", flag, len(got.stderr))
 		}
 		return got
 	}
 	noisy(1<<20, "--json=false", "  | error")
-	if peak := w.summary(noisy(size/4, "--json", `error\nerror`).stderr).GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
+	if peak := w.parseSummary(noisy(size/4, "--json", `error\nerror`).stderr).GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
 		t.Errorf("%d bytes of memory", peak)
 	}
 }
 
-// ended waits until a process has exited and closed its standard error.
-func ended(cmd *exec.Cmd, stderr *bytes.Buffer) outcome {
+// waitForExit waits until a process has exited and closed its standard error.
+func waitForExit(cmd *exec.Cmd, stderr *bytes.Buffer) runResult {
 	// Ignore the error, because ProcessState has the exit status.
 	cmd.Wait()
-	return outcome{"", stderr.String(), cmd.ProcessState.ExitCode()}
+	return runResult{"", stderr.String(), cmd.ProcessState.ExitCode()}
 }
 
-func TestFunctionsThatFail(t *testing.T) {
-	w := parallel(t, map[string]string{"a.txt": "a\n", "boom.txt": "fine\nboom\n", "stuck.txt": "stuck\n"})
-	w.program = functions
+func TestFunction_FailureNamesItsCause(t *testing.T) {
+	w := newParallelEnv(t, map[string]string{"a.txt": "a\n", "boom.txt": "fine\nboom\n", "stuck.txt": "stuck\n"})
+	w.binary = functionsBinary
 	got := w.run("run", "--function", "panics", "--retries", "0", "a.txt", "boom.txt")
-	w.want(got, 1, got.stdout, "panicked in", "boom.txt at line 2: struck boom", "  | goroutine", "runWithFunctions")
-	w.fails(w.run("run", "--function", "endless", "--retries", "0", "--timeout", "2s", "--output", "out", "a.txt", "stuck.txt"), "longer than the 2s", "stuck.txt")
-	w.fails(w.run("run", "--function", "deaf", "--retries", "0", "--timeout", "200ms", "--output", "out", "a.txt"), "longer than the 200ms")
-	w.fails(w.run("run", "--function", "nobody", "a.txt"), `"nobody"`, "ask, count, deaf, double, endless, panics, same, silent, wait")
-	w.done(w.run("run", "-q", "--function", "silent", "a.txt"), "")
-	w.done(w.run("run", "-q", "--function", "silent", "--output", "out", "a.txt"), "")
-	if left := w.written("out"); len(left) > 0 {
+	w.wantExit(got, 1, got.stdout, "panicked in", "boom.txt at line 2: struck boom", "  | goroutine", "runWithFunctions")
+	w.wantFailure(w.run("run", "--function", "endless", "--retries", "0", "--timeout", "2s", "--output", "out", "a.txt", "stuck.txt"), "longer than the 2s", "stuck.txt")
+	w.wantFailure(w.run("run", "--function", "deaf", "--retries", "0", "--timeout", "200ms", "--output", "out", "a.txt"), "longer than the 200ms")
+	w.wantFailure(w.run("run", "--function", "nobody", "a.txt"), `"nobody"`, "ask, count, deaf, double, endless, panics, same, silent, wait")
+	w.wantSuccess(w.run("run", "-q", "--function", "silent", "a.txt"), "")
+	w.wantSuccess(w.run("run", "-q", "--function", "silent", "--output", "out", "a.txt"), "")
+	if left := w.readCommittedOutput("out"); len(left) > 0 {
 		t.Errorf("out holds %s", left)
 	}
 }

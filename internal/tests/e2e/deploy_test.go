@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-const deploy = "../../../deploy"
+const deployDir = "../../../deploy"
 
 // needTool skips the test if long tests are off. It also skips the test if a tool is missing, and says how to
 // install the tool.
@@ -29,18 +29,18 @@ func needTool(t *testing.T, name, from string) string {
 }
 
 // Under systemd, a worker's stop timeout is longer than the time that the worker may take to drain.
-func TestStoppingOutlastsTheDrain(t *testing.T) {
+func TestDeploy_StopTimeoutExceedsDrainTimeout(t *testing.T) {
 	t.Parallel()
-	worker := deployed(t, "systemd/millrace-worker@.service")
+	worker := readDeployFile(t, "systemd/millrace-worker@.service")
 	if !strings.Contains(worker, "KillSignal=SIGTERM") || !strings.Contains(worker, "TimeoutStopSec=75") {
 		t.Error("the worker's unit does not leave 45 s to a drain of 30 s")
 	}
 }
 
-func deployed(t *testing.T, name string) string {
+func readDeployFile(t *testing.T, name string) string {
 	t.Helper()
 	longtest.Skip(t)
-	text, err := os.ReadFile(filepath.Join(deploy, name))
+	text, err := os.ReadFile(filepath.Join(deployDir, name))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -48,13 +48,13 @@ func deployed(t *testing.T, name string) string {
 }
 
 // The Kubernetes manifests for a cluster and for a second pool match their schemas, and have no unknown fields.
-func TestManifestsFollowTheirSchemas(t *testing.T) {
+func TestDeploy_KubernetesManifestsMatchSchemas(t *testing.T) {
 	validate := needTool(t, "kubernetes-validate", "PyPI: pip install kubernetes-validate")
-	w := parallel(t, nil)
+	w := newParallelEnv(t, nil)
 	cluster := w.run("up", "kubernetes", "--image=i", "--env-from=a,b", "--store=s3://lake/store", "--data-claim=c", "--service-account=s")
 	pool := w.run("up", "kubernetes", "--image=i", "--server=millrace", "--name=gpu", "--resources=nvidia.com/gpu=1")
-	w.done(cluster, cluster.stdout)
-	w.done(pool, pool.stdout)
+	w.wantSuccess(cluster, cluster.stdout)
+	w.wantSuccess(pool, pool.stdout)
 	w.write("all.yaml", cluster.stdout+"---\n"+pool.stdout)
 	if out, err := exec.Command(validate, "--strict", w.path("all.yaml")).CombinedOutput(); err != nil {
 		t.Errorf("%v\n%s", err, out)
@@ -62,8 +62,8 @@ func TestManifestsFollowTheirSchemas(t *testing.T) {
 }
 
 // Every environment variable and flag in deploy/ is a real setting.
-func TestDeployedSettingsAreThere(t *testing.T) {
-	w := parallel(t, nil)
+func TestDeploy_FilesUseOnlyKnownSettings(t *testing.T) {
+	w := newParallelEnv(t, nil)
 	known := map[string]bool{"MILLRACE_SERVER": true}
 	for _, command := range []string{"coordinator", "worker"} {
 		var settings []struct{ Name string }
@@ -76,7 +76,7 @@ func TestDeployedSettingsAreThere(t *testing.T) {
 		}
 	}
 	variable := regexp.MustCompile(`\bMILLRACE_[A-Z_]+\b`)
-	err := filepath.WalkDir(deploy, func(path string, entry os.DirEntry, err error) error {
+	err := filepath.WalkDir(deployDir, func(path string, entry os.DirEntry, err error) error {
 		if err != nil || entry.IsDir() {
 			return err
 		}

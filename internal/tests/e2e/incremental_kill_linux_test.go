@@ -18,7 +18,7 @@ import (
 
 // runUntilKilled runs Millrace, and reports whether it was killed. Before Millrace starts, it passes the
 // process ID to the function arm, which sets up the kill.
-func (w *world) runUntilKilled(args []string, arm func(pid int), env ...string) bool {
+func (w *testEnv) runUntilKilled(args []string, arm func(pid int), env ...string) bool {
 	w.Helper()
 	cmd := w.command(args...)
 	cmd.Path, cmd.Args = "/bin/sh", append([]string{"sh", "-c", `read armed; exec "$@"`, "sh"}, cmd.Args...)
@@ -39,7 +39,7 @@ func (w *world) runUntilKilled(args []string, arm func(pid int), env ...string) 
 // killAtRequest runs Millrace, and kills it just before its nth write request to a bucket. Only requests whose
 // description contains the given text are counted. Writes reach the server one at a time, and no write reaches it
 // after the kill.
-func (w *world) killAtRequest(b *storetest.Bucket, args []string, text string, n int) bool {
+func (w *testEnv) killAtRequest(b *storetest.Bucket, args []string, text string, n int) bool {
 	var turn sync.Mutex
 	proxy := storetest.NewProxy(w.T, b.Server.Endpoint())
 	return w.runUntilKilled(args, func(pid int) {
@@ -60,15 +60,15 @@ func (w *world) killAtRequest(b *storetest.Bucket, args []string, text string, n
 	}, "AWS_ENDPOINT_URL="+proxy.Endpoint)
 }
 
-// partitioned is a job that writes the column x to a folder for each value of k.
-var partitioned = []string{"--sql", "SELECT x, x % 3 AS k FROM input", "--partition-by", "k", "--output-format", "json"}
+// partitionedJobArgs is a job that writes the column x to a folder for each value of k.
+var partitionedJobArgs = []string{"--sql", "SELECT x, x % 3 AS k FROM input", "--partition-by", "k", "--output-format", "json"}
 
 // threeRecords returns the content of input file n, counting from 0. The file has one record for each of the three
 // partitions.
 func threeRecords(n int) string { return fmt.Sprintf("x\n%d\n%d\n%d\n", 3*n, 3*n+1, 3*n+2) }
 
-// recordsOf returns the sorted output for the first n files.
-func recordsOf(n int) string {
+// wantedRecords returns the sorted output for the first n files.
+func wantedRecords(n int) string {
 	var lines []string
 	for x := range 3 * n {
 		lines = append(lines, fmt.Sprintf(`{"x":%d}`, x))
@@ -77,11 +77,11 @@ func recordsOf(n int) string {
 	return strings.Join(lines, " ")
 }
 
-// take moves the finished files out of the folder "out", as a consumer of the output might do.
-func (w *world) take() {
-	for name, text := range w.tree("out") {
+// consumeOutput moves the finished files out of the folder "out", as a consumer of the output might do.
+func (w *testEnv) consumeOutput() {
+	for name, text := range w.readTree("out") {
 		if strings.HasPrefix(name, "k=") {
-			w.write(fmt.Sprint("taken/", len(w.list("taken"))), text)
+			w.write(fmt.Sprint("taken/", len(w.listFolder("taken"))), text)
 			if err := os.Remove(w.path("out/" + name)); err != nil {
 				w.Fatal(err)
 			}
@@ -91,7 +91,7 @@ func (w *world) take() {
 
 // The input and the store are in a bucket. A run is killed at each step, and a new input file arrives after each
 // kill.
-func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
+func TestIncremental_SurvivesKillAtEachBucketWrite(t *testing.T) {
 	needSQL(t)
 	t.Parallel()
 	server := storetest.NewBucket(t, "s3").Server
@@ -103,13 +103,13 @@ func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 	// the first run. If the flags overwrite the output, it lets the first run finish and kills the second.
 	check := func(t *testing.T, toBucket bool, at step, flags ...string) (killed bool) {
 		t.Run(fmt.Sprint(at, flags), func(t *testing.T) {
-			w, b, out := place(t, nil), server.NewBucket(t), "out/"
-			if w.env = b.Env(); toBucket {
+			w, b, out := newLongEnv(t, nil), server.NewBucket(t), "out/"
+			if w.extraEnv = b.Env(); toBucket {
 				out = b.URL(out)
 			}
-			args := append([]string{"run", "--incremental", "--store", b.URL("state"), b.URL("in/*.csv"), "-o", out}, partitioned...)
+			args := append([]string{"run", "--incremental", "--store", b.URL("state"), b.URL("in/*.csv"), "-o", out}, partitionedJobArgs...)
 			if b.Put("in/0.csv", threeRecords(0)); len(flags) > 0 {
-				w.done(w.run(args...), "")
+				w.wantSuccess(w.run(args...), "")
 			}
 			b.Put("in/1.csv", threeRecords(1))
 			killed = w.killAtRequest(b, slices.Concat(args, flags), at.text, at.n)
@@ -121,22 +121,22 @@ func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 				}
 			}
 			if len(flags) == 0 {
-				w.take()
+				w.consumeOutput()
 			}
 			b.Put("in/2.csv", threeRecords(2))
-			w.done(w.run(args...), "")
+			w.wantSuccess(w.run(args...), "")
 			// An overwrite that was killed in its commit stays retriable. Its retry must spare the later run's rows.
 			if left := b.Keys("state/runs/index/outputs"); len(flags) > 0 && len(left) > 0 {
 				if got := w.run("retry", "--store", b.URL("state"), filepath.Base(left[0])); got.status != 0 {
-					w.fails(got, "another job has changed the bookmark") // the commit had not taken effect
+					w.wantFailure(got, "another job has changed the bookmark") // the commit had not taken effect
 				}
 			}
 			for _, key := range b.Keys("out/") {
 				w.write(key, b.Get(key))
 			}
-			w.take()
-			w.holds("taken", recordsOf(3))
-			w.holds("out", "")
+			w.consumeOutput()
+			w.wantOutputLines("taken", wantedRecords(3))
+			w.wantOutputLines("out", "")
 			if left := b.Keys("state/runs/index/outputs"); len(left) > 0 {
 				t.Errorf("left in the store: %v", left)
 			}
@@ -166,11 +166,11 @@ func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 
 // The input, the store and the output are local folders. The kernel kills the run as soon as it creates a name in
 // a chosen folder.
-func TestIncrementalRunIsKilledAtEachRename(t *testing.T) {
+func TestIncremental_SurvivesKillAtEachRename(t *testing.T) {
 	needSQL(t)
-	w := parallel(t, map[string]string{"in/0.csv": threeRecords(0)})
-	args := incrementally(append([]string{"in", "-o", "out/"}, partitioned...)...)
-	w.done(w.run(args...), "")
+	w := newParallelEnv(t, map[string]string{"in/0.csv": threeRecords(0)})
+	args := incrementalArgs(append([]string{"in", "-o", "out/"}, partitionedJobArgs...)...)
+	w.wantSuccess(w.run(args...), "")
 	files := 1
 	killAt := func(name string) {
 		w.write(fmt.Sprint("in/", files, ".csv"), threeRecords(files))
@@ -195,11 +195,11 @@ func TestIncrementalRunIsKilledAtEachRename(t *testing.T) {
 	}
 	for _, name := range []string{"state/runs", "out", "out/k=0", "out/k=1", "out/k=2"} {
 		killAt(name)
-		w.take()
-		w.done(w.run(args...), "")
-		w.take()
-		w.holds("taken", recordsOf(files))
-		w.holds("out", "")
+		w.consumeOutput()
+		w.wantSuccess(w.run(args...), "")
+		w.consumeOutput()
+		w.wantOutputLines("taken", wantedRecords(files))
+		w.wantOutputLines("out", "")
 	}
 
 	// If output files are deleted during their commit, the next run produces them again.
@@ -208,23 +208,23 @@ func TestIncrementalRunIsKilledAtEachRename(t *testing.T) {
 	if len(staging) == 0 || os.RemoveAll(staging[0]) != nil {
 		t.Fatalf("can't delete the staged output: %v", staging)
 	}
-	w.done(w.run(args...), "")
-	w.take()
-	w.holds("taken", recordsOf(files))
-	w.done(w.run(append(args, "--overwrite")...), "")
-	w.holds("out", recordsOf(files))
-	w.keepsNoJob()
+	w.wantSuccess(w.run(args...), "")
+	w.consumeOutput()
+	w.wantOutputLines("taken", wantedRecords(files))
+	w.wantSuccess(w.run(append(args, "--overwrite")...), "")
+	w.wantOutputLines("out", wantedRecords(files))
+	w.wantNoRetriableRun()
 }
 
 // One of a run's writes is delayed until the run has lost its lock, and another run has done all the work. The
 // late write must leave nothing behind.
-func TestOvertakenIncrementalRunLeavesNothingInABucket(t *testing.T) {
+func TestIncremental_OvertakenRunLeavesNothingInBucket(t *testing.T) {
 	t.Parallel()
 	server := storetest.NewBucket(t, "gs").Server
 	for _, delayed := range []string{"/data-", "_millrace"} {
-		w, b := place(t, map[string]string{"in/a.txt": "a\n"}), server.NewBucket(t)
+		w, b := newLongEnv(t, map[string]string{"in/a.txt": "a\n"}), server.NewBucket(t)
 		args := []string{"run", "--incremental", "--store", b.URL("state"), "--command", "cat", "in", "-o", b.URL("out/")}
-		w.env = b.Env()
+		w.extraEnv = b.Env()
 		var overtaken atomic.Bool
 		b.Hook(func(r storetest.Request) storetest.Fault {
 			if storetest.Is(storetest.Write)(r) && strings.Contains(r.String(), delayed) && !overtaken.Swap(true) {
@@ -233,18 +233,18 @@ func TestOvertakenIncrementalRunLeavesNothingInABucket(t *testing.T) {
 						b.Remove(lease)
 					}
 				}
-				w.done(w.run(args...), "")
+				w.wantSuccess(w.run(args...), "")
 			}
 			return storetest.Fault{}
 		})
-		w.fails(w.run(args...), "another job has changed the bookmark")
+		w.wantFailure(w.run(args...), "another job has changed the bookmark")
 		if left := b.Keys("out/"); len(left) != 3 {
 			t.Errorf("%s: want one file, a marker and _SUCCESS: %v", delayed, left)
 		}
 	}
 }
 
-func TestTheNextRunDeletesTheVariablesOfAKilledRun(t *testing.T) {
+func TestStore_NextRunDeletesKilledRunsEnvValues(t *testing.T) {
 	t.Parallel()
 	const secret = "hunter2hunter2"
 	for name, c := range map[string]struct{ first, second, printed string }{
@@ -256,12 +256,12 @@ func TestTheNextRunDeletesTheVariablesOfAKilledRun(t *testing.T) {
 			t.Parallel()
 			server := storetest.NewBucket(t, "s3").Server
 			for n, killed := 1, true; killed; n += 2 {
-				w := newWorld(t, map[string]string{"in/1.txt": "a\n"})
+				w := newTestEnv(t, map[string]string{"in/1.txt": "a\n"})
 				b := server.NewBucket(t)
-				w.env = b.Env()
+				w.extraEnv = b.Env()
 				args := []string{"run", "--store", b.URL("state"), "--command", "cat", "--env", "API_TOKEN=" + secret, "in"}
 				killed = w.killAtRequest(b, slices.Concat(args, strings.Fields(c.first)), "", n)
-				w.done(w.run(slices.Concat(args, strings.Fields(c.second))...), c.printed)
+				w.wantSuccess(w.run(slices.Concat(args, strings.Fields(c.second))...), c.printed)
 				for _, key := range b.Keys("state/") {
 					if strings.Contains(key, "/index/outputs/") || strings.Contains(b.Get(key), secret) {
 						t.Errorf("a kill at write %d has left %s", n, key)
@@ -272,12 +272,12 @@ func TestTheNextRunDeletesTheVariablesOfAKilledRun(t *testing.T) {
 	}
 }
 
-func TestAFailedCleanupIsRepeated(t *testing.T) {
+func TestStore_NextRunRepeatsFailedCleanup(t *testing.T) {
 	t.Parallel()
 	const secret = "hunter2hunter2"
-	w := newWorld(t, map[string]string{"in/1.txt": "a\n"})
+	w := newTestEnv(t, map[string]string{"in/1.txt": "a\n"})
 	b := storetest.NewBucket(t, "s3")
-	w.env = b.Env()
+	w.extraEnv = b.Env()
 	args := []string{"run", "--store", b.URL("state"), "--command", "cat", "--env", "API_TOKEN=" + secret, "in", "--key", "K"}
 	hasSecret := func(key string) bool { return strings.Contains(b.Get(key), secret) }
 
@@ -291,13 +291,13 @@ func TestAFailedCleanupIsRepeated(t *testing.T) {
 	for range 2 { // the cleanup fails in the run itself, and in the first repetition
 		denied := w.command(args...)
 		denied.Env = append(denied.Env, "AWS_ENDPOINT_URL="+proxy.Endpoint)
-		w.finish(denied)
+		w.runCommand(denied)
 	}
 	if !slices.ContainsFunc(b.Keys("state/"), hasSecret) {
 		t.Fatal("the cleanup has not failed")
 	}
 
-	w.done(w.run(args...), "a\n", "is complete")
+	w.wantSuccess(w.run(args...), "a\n", "is complete")
 	if slices.ContainsFunc(b.Keys("state/"), hasSecret) {
 		t.Error("the variable is still stored")
 	}

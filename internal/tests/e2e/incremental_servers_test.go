@@ -20,9 +20,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-func TestExampleBackupToABucket(t *testing.T) {
+func TestExample_BackupRestoresFromBucket(t *testing.T) {
 	needTool(t, "gzip", "gzip")
-	w, b := parallel(t, nil), storetest.NewBucket(t, "s3")
+	w, b := newParallelEnv(t, nil), storetest.NewBucket(t, "s3")
 	var packed bytes.Buffer
 	noise, packer := make([]byte, 300_000), gzip.NewWriter(&packed)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(noise)
@@ -37,45 +37,45 @@ func TestExampleBackupToABucket(t *testing.T) {
 	for name, text := range files {
 		w.write("home/"+name, text)
 	}
-	w.env = append(b.Env(), "PATH="+filepath.Dir(millrace)+":"+os.Getenv("PATH"))
-	script := func(name string, args ...string) outcome {
-		w.program, _ = filepath.Abs("../../../examples/backup/" + name)
+	w.extraEnv = append(b.Env(), "PATH="+filepath.Dir(millraceBinary)+":"+os.Getenv("PATH"))
+	script := func(name string, args ...string) runResult {
+		w.binary, _ = filepath.Abs("../../../examples/backup/" + name)
 		return w.run(args...)
 	}
-	w.done(script("backup", "home", b.URL("ada")), "", "wrote 17 files")
+	w.wantSuccess(script("backup", "home", b.URL("ada")), "", "wrote 17 files")
 	for _, name := range []string{".git/_refs/.deep", ".git/_refs/new"} {
 		files[name] = "later"
 		w.write("home/"+name, "later")
 	}
-	w.done(script("backup", "home", b.URL("ada")), "", "wrote 2 files")
-	w.done(script("restore", b.URL("ada"), "restored"), "")
-	if got := w.tree("restored"); !maps.Equal(got, files) {
+	w.wantSuccess(script("backup", "home", b.URL("ada")), "", "wrote 2 files")
+	w.wantSuccess(script("restore", b.URL("ada"), "restored"), "")
+	if got := w.readTree("restored"); !maps.Equal(got, files) {
 		t.Errorf("restored:\n%.40q\nwant:\n%.40q", got, files)
 	}
 	const key = "ada/data/files/noise.bin.gz"
 	b.Put(key, strings.Replace(b.Get(key), string(noise[999:1005]), "damage", 1))
-	w.fails(script("restore", b.URL("ada"), "again", "--retries", "0"), "noise.bin.gz")
+	w.wantFailure(script("restore", b.URL("ada"), "again", "--retries", "0"), "noise.bin.gz")
 }
 
 // The new version of the object has the same size, and usually the same modification time in whole seconds. It
 // must still be noticed.
-func TestStoredRunsNoticeANewVersionInABucket(t *testing.T) {
-	w, b := parallel(t, nil), storetest.NewBucket(t, "gs")
-	w.env = b.Env()
+func TestBucket_StoredRunDetectsNewObjectVersion(t *testing.T) {
+	w, b := newParallelEnv(t, nil), storetest.NewBucket(t, "gs")
+	w.extraEnv = b.Env()
 	b.PutAll(map[string]string{"in/1.txt": "a\n", "in/2.txt": "b\n"})
 	// The batches are lines, because a retry would accept a repaired file that is a whole run.
 	stored := []string{"run", "--store", "progress", "--key", "k", "--slots", "1", "--retries", "0", "--batch", "1", "--command", "grep a", b.URL("in"), "-o", "out/"}
-	w.fails(w.run(stored...))
-	w.done(w.run(printingNew("--command", "cat", b.URL("in"), b.URL("later/*"))...), "a\nb\n")
+	w.wantFailure(w.run(stored...))
+	w.wantSuccess(w.run(incrementalStdoutArgs("--command", "cat", b.URL("in"), b.URL("later/*"))...), "a\nb\n")
 	b.Put("in/2.txt", "a\n")
-	w.fails(w.run(stored...), "the input has changed")
-	w.want(w.run(printingNew("--command", "cat", b.URL("in"))...), 1, "", "left out 1 file")
+	w.wantFailure(w.run(stored...), "the input has changed")
+	w.wantExit(w.run(incrementalStdoutArgs("--command", "cat", b.URL("in"))...), 1, "", "left out 1 file")
 }
 
-func TestIncrementalRunsIntoPostgres(t *testing.T) {
+func TestPostgres_IncrementalRunsWriteEachRowOnce(t *testing.T) {
 	needSQL(t)
-	w := parallel(t, map[string]string{"in/1.csv": "x\n1\n"})
-	server := serve(t, testservers.Postgres)
+	w := newParallelEnv(t, map[string]string{"in/1.csv": "x\n1\n"})
+	server := startServerForTest(t, testservers.Postgres)
 	url := "postgres://postgres@" + server.Address + "/postgres"
 	db, err := pgx.Connect(t.Context(), url)
 	if err != nil {
@@ -87,7 +87,7 @@ func TestIncrementalRunsIntoPostgres(t *testing.T) {
 		if _, err := db.Exec(t.Context(), statement); err != nil {
 			t.Fatal(err)
 		}
-		w.want(w.run(incrementally(append(flags, "FROM input", "in", "-o", url+"?table=t")...)...), status, "")
+		w.wantExit(w.run(incrementalArgs(append(flags, "FROM input", "in", "-o", url+"?table=t")...)...), status, "")
 		var got string
 		if err := db.QueryRow(t.Context(), "SELECT string_agg(x::text, ' ' ORDER BY x) FROM t").Scan(&got); err != nil || got != want {
 			t.Errorf("the table has %q, want %q: %v", got, want, err)
@@ -109,9 +109,9 @@ func TestIncrementalRunsIntoPostgres(t *testing.T) {
 		args := []string{"run", "--incremental", "SELECT k, d::INT AS d FROM input JOIN 'd.csv' USING (v)", later.key, "--max-bad=1", "-o", url + "?key=k&table=" + later.key}
 		w.write("d.csv", "v,d\nold,x\nnew,2\n")
 		w.write(later.key+"/1.csv", "k,v\na,old\nz,new\n")
-		w.want(w.run(args...), 0, "", "sent to the dead letters")
+		w.wantExit(w.run(args...), 0, "", "sent to the dead letters")
 		w.write(later.key+"/2.csv", "k,v\n"+later.key+",new\n")
-		w.want(w.run(args...), 0, "")
+		w.wantExit(w.run(args...), 0, "")
 		_, id, _ := strings.Cut(w.run(args...).stderr, "millrace retry ")
 		w.write("d.csv", "v,d\nold,1\nnew,2\n")
 		if got := w.run("retry", strings.Fields(id)[0]); got.status != later.status {
@@ -120,10 +120,10 @@ func TestIncrementalRunsIntoPostgres(t *testing.T) {
 	}
 
 	// A stream that is killed continues from its bookmark, just like an incremental job.
-	c := &cluster{world: w}
+	c := &cluster{testEnv: w}
 	for i, stop := range []syscall.Signal{syscall.SIGKILL, syscall.SIGKILL, syscall.SIGINT} {
 		w.write(fmt.Sprint("log/", i, ".csv"), fmt.Sprint("x\n", i, "\n"))
-		p := c.spawn(millrace, "run", "--follow", "FROM input", "log", "-o", url+"?table=followed")
+		p := c.spawn(millraceBinary, "run", "--follow", "FROM input", "log", "-o", url+"?table=followed")
 		var rows, last int
 		c.eventually("the table has the new row", func() bool {
 			return db.QueryRow(t.Context(), "SELECT count(*), max(x) FROM followed").Scan(&rows, &last) == nil && last == i

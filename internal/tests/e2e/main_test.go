@@ -29,9 +29,9 @@ import (
 
 // The paths of the binaries that the tests run. The test binary itself acts as functions. Without LONG_TESTS=1 it
 // also acts as millrace, and no binary is built.
-var millrace, functions, wordcount, gradient string
+var millraceBinary, functionsBinary, wordcountBinary, gradientBinary string
 
-var otherProgram = flag.String("program", "", "the absolute path of a millrace binary for long tests; nothing is built, not even the examples")
+var prebuiltBinary = flag.String("program", "", "the absolute path of a millrace binary for long tests; nothing is built, not even the examples")
 
 func TestMain(m *testing.M) {
 	if harness.IsProgram() {
@@ -55,27 +55,27 @@ func buildAndRun(m *testing.M) int {
 	// Make "millrace run" verify its plans, as a cluster would.
 	os.Setenv("MILLRACE_TEST_VERIFY", "1")
 	os.Setenv(harness.ProgramVariable, "1")
-	if err := errors.Join(os.Chmod(dir, 0o755), build(dir)); err != nil {
+	if err := errors.Join(os.Chmod(dir, 0o755), buildBinaries(dir)); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
 	}
 	return m.Run()
 }
 
-// build sets the paths of the binaries, and builds the binaries that only long tests need.
-func build(dir string) error {
-	functions = harness.Self()
+// buildBinaries sets the paths of the binaries, and builds the binaries that only long tests need.
+func buildBinaries(dir string) error {
+	functionsBinary = harness.Self()
 	if !longtest.Enabled() {
-		millrace = functions
+		millraceBinary = functionsBinary
 		return nil
 	}
-	if *otherProgram != "" {
-		millrace = *otherProgram
+	if *prebuiltBinary != "" {
+		millraceBinary = *prebuiltBinary
 		return nil
 	}
-	millrace = filepath.Join(dir, "millrace")
-	wordcount = filepath.Join(dir, "wordcount")
-	gradient = filepath.Join(dir, "gradient")
+	millraceBinary = filepath.Join(dir, "millrace")
+	wordcountBinary = filepath.Join(dir, "wordcount")
+	gradientBinary = filepath.Join(dir, "gradient")
 	args := []string{"build", "-o", dir}
 	// Add linker flags only if the user has set none. The user's flags may select a faster linker.
 	if !strings.Contains(os.Getenv("GOFLAGS"), "-ldflags") {
@@ -88,78 +88,78 @@ func build(dir string) error {
 	return nil
 }
 
-// patience is the timeout for a process that hangs. A passing test never reaches it.
-const patience = harness.Patience
+// defaultWaitTimeout is the timeout for a process that hangs. A passing test never reaches it.
+const defaultWaitTimeout = harness.Patience
 
-// quickPatience replaces patience in the quick tests, so that a broken promise fails them soon.
-const quickPatience = time.Minute
+// quickWaitTimeout replaces patience in the quick tests, so that a broken promise fails them soon.
+const quickWaitTimeout = time.Minute
 
-// world is a test's temporary folder and environment, in which it runs processes.
-type world struct {
+// testEnv is a test's temporary folder and environment, in which it runs processes.
+type testEnv struct {
 	*testing.T
-	dir      string
-	folders  harness.Folders
-	program  string
-	env      []string
-	patience time.Duration // the timeout for each process and each wait
-	isQuick  bool          // the test also runs without LONG_TESTS=1
+	dir         string
+	folders     harness.Folders
+	binary      string
+	extraEnv    []string
+	waitTimeout time.Duration // the timeout for each process and each wait
+	isQuick     bool          // the test also runs without LONG_TESTS=1
 }
 
-// place creates a world with files for a long test. It skips the test unless long tests are on.
-func place(t *testing.T, files map[string]string) *world {
+// newLongEnv creates a world with files for a long test. It skips the test unless long tests are on.
+func newLongEnv(t *testing.T, files map[string]string) *testEnv {
 	t.Helper()
 	longtest.Skip(t)
-	return newWorld(t, files)
+	return newTestEnv(t, files)
 }
 
-// quick creates an empty world for a parallel test that `go test ./...` runs. Such a test takes a few seconds at
+// newQuickEnv creates an empty world for a parallel test that `go test ./...` runs. Such a test takes a few seconds at
 // most, and starts only the binaries millrace and functions.
-func quick(t *testing.T) *world {
+func newQuickEnv(t *testing.T) *testEnv {
 	t.Helper()
 	t.Parallel()
 	// LONG_TESTS selects the binary, so a cached result must depend on it. The go command notices only the
 	// variables that a test reads, and not those that TestMain reads.
 	longtest.Enabled()
-	w := newWorld(t, nil)
-	w.patience = quickPatience
+	w := newTestEnv(t, nil)
+	w.waitTimeout = quickWaitTimeout
 	w.isQuick = true
 	return w
 }
 
-// newWorld creates a world with files. When the test ends, it checks that the world's processes have exited
+// newTestEnv creates a world with files. When the test ends, it checks that the world's processes have exited
 // and left no temporary files.
-func newWorld(t *testing.T, files map[string]string) *world {
+func newTestEnv(t *testing.T, files map[string]string) *testEnv {
 	t.Helper()
 	dir := awkward.Folder(t)
 	folders := harness.NewFolders(t)
 	// Guides run go and pip, which need the developer's settings for caches and proxies.
 	folders.Config = os.Getenv("XDG_CONFIG_HOME")
-	w := &world{T: t, dir: dir, folders: folders, program: millrace, patience: patience}
+	w := &testEnv{T: t, dir: dir, folders: folders, binary: millraceBinary, waitTimeout: defaultWaitTimeout}
 	for name, text := range files {
 		w.write(name, text)
 	}
 	t.Cleanup(func() {
-		w.nothingRuns()
+		w.wantNoProcesses()
 		folders.CheckNoTempFiles(t)
 	})
 	return w
 }
 
-// parallel is like place, and marks the test as parallel.
-func parallel(t *testing.T, files map[string]string) *world {
+// newParallelEnv is like place, and marks the test as parallel.
+func newParallelEnv(t *testing.T, files map[string]string) *testEnv {
 	t.Helper()
 	t.Parallel()
-	return place(t, files)
+	return newLongEnv(t, files)
 }
 
-func (w *world) path(name string) string { return filepath.Join(w.dir, name) }
+func (w *testEnv) path(name string) string { return filepath.Join(w.dir, name) }
 
-func (w *world) write(name, text string) {
+func (w *testEnv) write(name, text string) {
 	w.Helper()
 	harness.WriteFile(w, w.path(name), text)
 }
 
-func (w *world) read(name string) string {
+func (w *testEnv) read(name string) string {
 	w.Helper()
 	data, err := os.ReadFile(w.path(name))
 	if err != nil {
@@ -168,8 +168,8 @@ func (w *world) read(name string) string {
 	return string(data)
 }
 
-// list returns the names in a folder, or nil if the folder is missing.
-func (w *world) list(folder string) []string {
+// listFolder returns the names in a folder, or nil if the folder is missing.
+func (w *testEnv) listFolder(folder string) []string {
 	entries, _ := os.ReadDir(w.path(folder))
 	var names []string
 	for _, entry := range entries {
@@ -178,14 +178,14 @@ func (w *world) list(folder string) []string {
 	return names
 }
 
-// written checks that an output folder has an empty file named _SUCCESS. It returns the contents of the other
+// readCommittedOutput checks that an output folder has an empty file named _SUCCESS. It returns the contents of the other
 // files, in order.
-func (w *world) written(folder string) []string {
+func (w *testEnv) readCommittedOutput(folder string) []string {
 	w.Helper()
 	if mark := w.read(folder + "/_SUCCESS"); mark != "" {
 		w.Errorf("_SUCCESS holds %q", mark)
 	}
-	names := slices.DeleteFunc(w.list(folder), func(name string) bool { return strings.HasPrefix(name, "_SUCCESS") })
+	names := slices.DeleteFunc(w.listFolder(folder), func(name string) bool { return strings.HasPrefix(name, "_SUCCESS") })
 	texts := make([]string, len(names))
 	for i, name := range names {
 		texts[i] = w.read(filepath.Join(folder, name))
@@ -194,49 +194,49 @@ func (w *world) written(folder string) []string {
 }
 
 // command returns a command for the world's binary, without starting it.
-func (w *world) command(args ...string) *exec.Cmd {
-	cmd := harness.Command(w, w.patience, w.program, args...)
-	cmd.Dir, cmd.Env = w.dir, w.folders.Env(w.env...)
+func (w *testEnv) command(args ...string) *exec.Cmd {
+	cmd := harness.Command(w, w.waitTimeout, w.binary, args...)
+	cmd.Dir, cmd.Env = w.dir, w.folders.Env(w.extraEnv...)
 	return cmd
 }
 
-// outcome is a process's output and exit status.
-type outcome struct {
+// runResult is a process's output and exit status.
+type runResult struct {
 	stdout, stderr string
 	status         int
 }
 
 // run runs the binary, and waits until it exits.
-func (w *world) run(args ...string) outcome {
+func (w *testEnv) run(args ...string) runResult {
 	w.Helper()
-	return w.finish(w.command(args...))
+	return w.runCommand(w.command(args...))
 }
 
-func (w *world) finish(cmd *exec.Cmd) outcome {
+func (w *testEnv) runCommand(cmd *exec.Cmd) runResult {
 	w.Helper()
 	stdout, stderr, status := harness.Run(w, cmd)
-	return outcome{stdout, stderr, status}
+	return runResult{stdout, stderr, status}
 }
 
-// done checks that a run succeeded with exactly this output, and that its standard error contains the
+// wantSuccess checks that a run succeeded with exactly this output, and that its standard error contains the
 // messages.
-func (w *world) done(got outcome, stdout string, said ...string) {
+func (w *testEnv) wantSuccess(got runResult, stdout string, messages ...string) {
 	w.Helper()
-	w.want(got, 0, stdout, said...)
+	w.wantExit(got, 0, stdout, messages...)
 }
 
-// fails checks that a run failed without output, and that its standard error contains the messages.
-func (w *world) fails(got outcome, said ...string) {
+// wantFailure checks that a run failed without output, and that its standard error contains the messages.
+func (w *testEnv) wantFailure(got runResult, messages ...string) {
 	w.Helper()
-	w.want(got, 1, "", said...)
+	w.wantExit(got, 1, "", messages...)
 }
 
-func (w *world) want(got outcome, status int, stdout string, said ...string) {
+func (w *testEnv) wantExit(got runResult, status int, stdout string, messages ...string) {
 	w.Helper()
 	if got.status != status || got.stdout != stdout {
 		w.Errorf("status %d, want %d; output:\n%.2000q\nwant:\n%.2000q\nerrors:\n%.4000s", got.status, status, got.stdout, stdout, got.stderr)
 	}
-	for _, text := range said {
+	for _, text := range messages {
 		if !strings.Contains(got.stderr, text) {
 			w.Errorf("%q is missing from:\n%.4000s", text, got.stderr)
 		}
@@ -253,16 +253,16 @@ func firstLine(text string) string {
 	return line
 }
 
-// nothingRuns checks that this world's processes and their children have ended.
-func (w *world) nothingRuns() {
+// wantNoProcesses checks that this world's processes and their children have ended.
+func (w *testEnv) wantNoProcesses() {
 	w.Helper()
 	for _, command := range w.folders.Running() {
 		w.Errorf("still runs: %s", command)
 	}
 }
 
-// fifo creates a named pipe. Opening it blocks until the other end is opened.
-func (w *world) fifo(name string) {
+// makeFIFO creates a named pipe. Opening it blocks until the other end is opened.
+func (w *testEnv) makeFIFO(name string) {
 	w.Helper()
 	if err := syscall.Mkfifo(w.path(name), 0o666); err != nil {
 		w.Fatal(err)
@@ -270,7 +270,7 @@ func (w *world) fifo(name string) {
 }
 
 // waitForReady waits until a program has written "ready" to a named pipe.
-func (w *world) waitForReady(name string) {
+func (w *testEnv) waitForReady(name string) {
 	w.Helper()
 	file, err := os.Open(w.path(name))
 	if err != nil {

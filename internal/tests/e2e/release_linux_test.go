@@ -13,12 +13,12 @@ import (
 	"testing"
 )
 
-var release = flag.String("release", "", "the folder that scripts/release has filled, for TestRelease")
+var releaseDir = flag.String("release", "", "the folder that scripts/release has filled, for TestRelease_EachPackageRunsReadme")
 
 // A release is installed in each supported way, with neither Go nor a compiler on the PATH. Each installation must
 // give the results that the README shows.
-func TestRelease(t *testing.T) {
-	if *release == "" {
+func TestRelease_EachPackageRunsReadme(t *testing.T) {
+	if *releaseDir == "" {
 		t.Skip("SKIPPED: make release runs this test")
 	}
 	for i, installation := range []struct{ name, command string }{
@@ -27,7 +27,7 @@ func TestRelease(t *testing.T) {
 		{"wheel", `python3 -m venv .venv && PATH=$PWD/.venv/bin:$PATH && pip install --quiet --only-binary :all: "$RELEASE"/*"$(uname -m).whl"`},
 	} {
 		t.Run(installation.name, func(t *testing.T) {
-			w := parallel(t, nil)
+			w := newParallelEnv(t, nil)
 			w.copyTracked("README.md", "examples", "scripts/demo")
 			tools := t.TempDir()
 			for _, tool := range strings.Fields("awk bash cat cp diff dirname dpkg-deb grep gzip mkdir mktemp mv python3 rm sed sh sha256sum sleep tail tar uname") {
@@ -42,7 +42,7 @@ func TestRelease(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			w.env = []string{"RELEASE=" + *release, "PATH=" + w.dir + "/bin:" + tools}
+			w.extraEnv = []string{"RELEASE=" + *releaseDir, "PATH=" + w.dir + "/bin:" + tools}
 			steps := []guideStep{{command: "mkdir bin && " + installation.command, output: "…"}}
 			// Skip the steps that need Go or grpcurl, including the one that reads the result of grpcurl's job, "hello".
 			needsMoreTools := regexp.MustCompile(`^go |^grpcurl | hello$|pip install`)
@@ -61,7 +61,7 @@ func TestRelease(t *testing.T) {
 }
 
 // The install script replaces the binary only with one that has the right checksum and starts.
-func TestInstallScript(t *testing.T) {
+func TestDeploy_InstallScriptVerifiesBinary(t *testing.T) {
 	t.Parallel()
 	script, err := filepath.Abs("../../../scripts/install.sh")
 	if err != nil {
@@ -80,11 +80,11 @@ func TestInstallScript(t *testing.T) {
 		{"no TLS", "", "http://localhost/release", "not an https address"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			w := parallel(t, nil)
-			run := func(command string) outcome {
+			w := newParallelEnv(t, nil)
+			run := func(command string) runResult {
 				cmd := exec.Command("sh", "-ec", command, script)
 				cmd.Dir = w.dir
-				return w.finish(cmd)
+				return w.runCommand(cmd)
 			}
 			run(`mkdir -p "my place/bin" ` + name + `; echo 'echo old' >"my place/bin/millrace"; touch ` + name + `/millrace.1
 				printf '#!/bin/sh\necho new; exit ${STATUS:-0}\n' >` + name + `/millrace; chmod +x ` + name + `/millrace

@@ -14,7 +14,7 @@ import (
 
 // newClusterWithOwnEtc starts a cluster whose worker runs under the given user ID, and sees the folder "etc" of the
 // test as /etc. The script prepares that folder.
-func (w *world) newClusterWithOwnEtc(user int, script string, flags ...string) sandboxed {
+func (w *testEnv) newClusterWithOwnEtc(user int, script string, flags ...string) sandboxCluster {
 	w.Helper()
 	asUser := fmt.Sprintf("setpriv --reuid %d --regid %[1]d --clear-groups", user)
 	if exec.Command("unshare", "-m", "sh", "-c", asUser+" bwrap --ro-bind / / "+systemPython+" -c ''").Run() != nil {
@@ -24,43 +24,43 @@ func (w *world) newClusterWithOwnEtc(user int, script string, flags ...string) s
 	must.OK(w, os.CopyFS(w.path("data"), os.DirFS("testdata/sandbox")))
 	w.writeScript("worker", fmt.Sprintf(`#!/bin/sh
 unset MILLRACE_ALLOW_READ # it may name a Python in root's home folder
-exec unshare -m sh -c 'mount --bind etc /etc && exec %s "$@"' sh '%s' "$@"`, asUser, w.program))
-	w.shell(fmt.Sprintf("chmod 755 . .. ../..; mkdir temp-w1; cp -a /etc etc; (cd etc; %s); chown -R %d etc data temp-w1", script, user))
-	c.startProgram(w.path("worker"), "w1", append(flags, "--insecure", "--sandbox", "on", "--data-root", w.path("data"), "--allow-command", "*")...)
-	c.attached("w1")
-	return sandboxed{cluster: c}
+exec unshare -m sh -c 'mount --bind etc /etc && exec %s "$@"' sh '%s' "$@"`, asUser, w.binary))
+	w.runShell(fmt.Sprintf("chmod 755 . .. ../..; mkdir temp-w1; cp -a /etc etc; (cd etc; %s); chown -R %d etc data temp-w1", script, user))
+	c.startRestrictedWorker(w.path("worker"), "w1", append(flags, "--insecure", "--sandbox", "on", "--data-root", w.path("data"), "--allow-command", "*")...)
+	c.awaitWorkerReady("w1")
+	return sandboxCluster{cluster: c}
 }
 
 const unprivilegedUser = 65534
 
 // This test waits a minute for the worker to refresh its copy of /etc.
-func TestTheSandboxShowsOnlyThePublicPartOfEtc(t *testing.T) {
+func TestSandbox_ExposesOnlyPublicPartOfEtc(t *testing.T) {
 	t.Parallel()
 	for _, user := range []int{0, unprivilegedUser} {
 		t.Run(fmt.Sprint("user ", user), func(t *testing.T) {
-			w := parallel(t, nil)
-			w.patience *= 2
+			w := newParallelEnv(t, nil)
+			w.waitTimeout *= 2
 			s := w.newClusterWithOwnEtc(user, `mkdir -p millrace; mkdir -m 700 private
 				echo CANARY | tee shop.key ssl/shop.key private/key millrace/token >/dev/null; chmod 600 shop.key ssl/shop.key
 				printf yes >private/license; ln -s license private/link; ln -sf /usr/share/zoneinfo/Asia/Tokyo localtime`,
 				"--allow-read", "/etc/private/link")
-			id := s.begin("-q", "--command", s.python("etc.py", "{}"), ":::", s.path("data/started"))
+			id := s.submitAsync("-q", "--command", s.pythonCommand("etc.py", "{}"), ":::", s.path("data/started"))
 			s.eventually("the program runs", func() bool {
 				_, err := os.Stat(s.path("data/started"))
 				return err == nil
 			})
-			s.shell(fmt.Sprintf("umask 077; echo CANARY >etc/added.key; chown %d etc/added.key; echo 192.0.2.7 added.test >>etc/hosts", user))
-			s.done(s.run("result", "-q", id), "address: 192.0.2.7\nauthorities: True\nzone: +0900\nallowed: yes\nsecrets: []\n")
+			s.runShell(fmt.Sprintf("umask 077; echo CANARY >etc/added.key; chown %d etc/added.key; echo 192.0.2.7 added.test >>etc/hosts", user))
+			s.wantSuccess(s.run("result", "-q", id), "address: 192.0.2.7\nauthorities: True\nzone: +0900\nallowed: yes\nsecrets: []\n")
 		})
 	}
 }
 
-func TestAHostileJobLeavesNothingOfItsSandbox(t *testing.T) {
-	s := parallel(t, nil).newClusterWithOwnEtc(unprivilegedUser, ":")
+func TestSandbox_IsRemovedAfterHostileJob(t *testing.T) {
+	s := newParallelEnv(t, nil).newClusterWithOwnEtc(unprivilegedUser, ":")
 	// The program is uploaded, so it can litter the folder of its uploads as well as /tmp and the folder of {out}.
 	// It locks /tmp last, because the other paths may lead through it.
-	s.writeScript("hostile", "#!/bin/sh\n{ "+s.python("litter.py", `"$(dirname "$0")" "$(dirname "$1")" /tmp`)+` && echo done; } >"$2"`)
-	got := s.submit("-q", "--upload", "--command", "./hostile {out} {}", "-o", "data/out", "--output-name", "made", ":::", s.path("data/littered"))
+	s.writeScript("hostile", "#!/bin/sh\n{ "+s.pythonCommand("litter.py", `"$(dirname "$0")" "$(dirname "$1")" /tmp`)+` && echo done; } >"$2"`)
+	got := s.submitAndWait("-q", "--upload", "--command", "./hostile {out} {}", "-o", "data/out", "--output-name", "made", ":::", s.path("data/littered"))
 	if s.read("data/littered") != "done\n" {
 		t.Fatalf("the program did not finish: %+v", got)
 	}
@@ -69,8 +69,8 @@ func TestAHostileJobLeavesNothingOfItsSandbox(t *testing.T) {
 	})
 }
 
-func TestAWorkerRefusesASandboxThatShowsItsTokenOrConfig(t *testing.T) {
-	w := parallel(t, map[string]string{"data/config.yaml": "slots: 1\n"})
+func TestSandbox_MustNotExposeTokenOrConfig(t *testing.T) {
+	w := newParallelEnv(t, map[string]string{"data/config.yaml": "slots: 1\n"})
 	if exec.Command("bwrap", "--unshare-pid", "--ro-bind", "/", "/", "true").Run() != nil {
 		t.Skip("SKIPPED: bubblewrap doesn't work here")
 	}
@@ -79,5 +79,5 @@ func TestAWorkerRefusesASandboxThatShowsItsTokenOrConfig(t *testing.T) {
 	w.write("data/token", must.Get(identity.NewToken(identity.CAFilesIn(w.path("pki")), spec)))
 	got := w.run("worker", "--join", "127.0.0.1:1", "--token", "data/token", "--config", "data/config.yaml",
 		"--data-root", "data", "--allow-command", "cat")
-	w.want(got, 2, "", "(--token)", "(--config)")
+	w.wantExit(got, 2, "", "(--token)", "(--config)")
 }

@@ -13,8 +13,8 @@ import (
 
 const systemPython = "/usr/bin/python3"
 
-// sandboxed is a cluster whose clients may run Python in a sandbox, and whose worker can read a secret.
-type sandboxed struct {
+// sandboxCluster is a cluster whose clients may run Python in a sandbox, and whose worker can read a secret.
+type sandboxCluster struct {
 	*cluster
 	keys *canary.Canary
 }
@@ -27,8 +27,8 @@ func needBubblewrap(t *testing.T) {
 	}
 }
 
-// newSandboxed starts the cluster. Its data root has the scripts of testdata/sandbox.
-func (w *world) newSandboxed(flags ...string) sandboxed {
+// newSandboxCluster starts the cluster. Its data root has the scripts of testdata/sandbox.
+func (w *testEnv) newSandboxCluster(flags ...string) sandboxCluster {
 	w.Helper()
 	needSQL(w.T)
 	needBubblewrap(w.T)
@@ -36,22 +36,22 @@ func (w *world) newSandboxed(flags ...string) sandboxed {
 		w.Fatal(err)
 	}
 	w.write("data/a.csv", "a\n1\n")
-	s := sandboxed{w.newCluster(0), canary.New(w.T, w.dir)}
-	s.startProgram(s.program, "w1", append(flags, "--slots", "2", "--sandbox", "on", "--data-root", w.path("data"),
+	s := sandboxCluster{w.newCluster(0), canary.New(w.T, w.dir)}
+	s.startRestrictedWorker(s.binary, "w1", append(flags, "--slots", "2", "--sandbox", "on", "--data-root", w.path("data"),
 		"--allow-command", systemPython, "--python-env", "default="+systemPython)...)
-	s.attached("w1")
+	s.awaitWorkerReady("w1")
 	return s
 }
 
-// python returns the command line that runs a script of the data root.
-func (s sandboxed) python(script string, args ...any) string {
+// pythonCommand returns the command line that runs a script of the data root.
+func (s sandboxCluster) pythonCommand(script string, args ...any) string {
 	return strings.TrimSpace(fmt.Sprintf(`%s "%s" %s`, systemPython, s.path("data/"+script), fmt.Sprintln(args...)))
 }
 
 // startPeer starts a job that gets the path of the keys, and waits until the job has created a file.
-func (s sandboxed) startPeer(script, address, file string) {
+func (s sandboxCluster) startPeer(script, address, file string) {
 	s.Helper()
-	id := s.begin("-q", "--command", s.python(script, `"`+s.keys.Folder+`"`, address), "data/a.csv")
+	id := s.submitAsync("-q", "--command", s.pythonCommand(script, `"`+s.keys.Folder+`"`, address), "data/a.csv")
 	s.Cleanup(func() { s.run("cancel", id) })
 	s.eventually("the peer listens", func() bool {
 		_, err := os.Stat(s.path("data/" + file))
@@ -60,13 +60,13 @@ func (s sandboxed) startPeer(script, address, file string) {
 }
 
 // An invocation hands its {out} to a second job, which swaps a subfolder for a link after the worker has listed {out}.
-func TestOutGivesNoFileOfTheWorker(t *testing.T) {
+func TestSandbox_OutSymlinkLeaksNoWorkerFile(t *testing.T) {
 	t.Parallel()
 	for kind, address := range map[string]string{"an abstract socket": fmt.Sprint("@pass", os.Getpid()), "a socket file": "pass.sock"} {
 		t.Run(kind, func(t *testing.T) {
-			s := parallel(t, nil).newSandboxed()
+			s := newParallelEnv(t, nil).newSandboxCluster()
 			s.startPeer("once_peer.py", address, "listening")
-			got := s.submit("-q", "--retries", "0", "data/a.csv", "--command", s.python("once_make.py", "{out}.bin", address, "{}"),
+			got := s.submitAndWait("-q", "--retries", "0", "data/a.csv", "--command", s.pythonCommand("once_make.py", "{out}.bin", address, "{}"),
 				"--sql", "SELECT decode(content) AS content FROM input WHERE path LIKE '%key'")
 			if got.status != 1 && got.stdout != "content\nx\n" {
 				t.Errorf("got %+v", got)
@@ -78,14 +78,14 @@ func TestOutGivesNoFileOfTheWorker(t *testing.T) {
 
 // A peer swaps links and named pipes into {out} while the worker uses it. Each job may succeed or fail, but must end
 // without touching the keys. The scripts turn an invocation's moment into the entry to swap, and the time to swap it.
-func TestAPeerSwapsTheFilesOfOut(t *testing.T) {
-	w := parallel(t, map[string]string{
+func TestSandbox_SwapsInOutNeverReachKeys(t *testing.T) {
+	w := newParallelEnv(t, map[string]string{
 		"data/size.py": "def size(file):\n    return {'size': len(file['content'])}\n",
 		"data/read.py": "import os, sys\nprint(os.read(os.open(sys.argv[1], os.O_NONBLOCK), 100))\n",
 	})
 	b := storetest.NewBucket(t, "s3")
-	w.env = append(w.env, b.Server.Env()...)
-	s := w.newSandboxed("--data-root", b.URL("out")+"?endpoint="+b.Server.Endpoint())
+	w.extraEnv = append(w.extraEnv, b.Server.Env()...)
+	s := w.newSandboxCluster("--data-root", b.URL("out")+"?endpoint="+b.Server.Endpoint())
 	s.startPeer("peer.py", "", "peer.sock")
 	named := func(folder string) []string { return []string{"-o", folder, "--output-name", "x.bin"} }
 	uses := []struct {
@@ -99,19 +99,19 @@ func TestAPeerSwapsTheFilesOfOut(t *testing.T) {
 		{"SQL as text", "{out}.txt", 100, func(int, string) []string { return []string{"--sql", "SELECT max(line) FROM input"} }},
 		{"Python", "{out}.bin", 100, func(int, string) []string { return []string{"--python", w.path("data/size.py") + ":size"} }},
 		{"a program that prints", "{out}.bin", 1, func(run int, _ string) []string {
-			return append(named(fmt.Sprint("data/out/", run)), "--command", s.python("read.py", "{}"))
+			return append(named(fmt.Sprint("data/out/", run)), "--command", s.pythonCommand("read.py", "{}"))
 		}},
 		{"a program with {out}", "{out}.bin", 1, func(run int, trap string) []string {
-			next := s.python("make.py", "folder", trap, run, "{out}.bin", 1, "{}")
-			return append(named(fmt.Sprint("data/out/", run)), "--command", next, "--command", s.python("read.py", "{}"))
+			next := s.pythonCommand("make.py", "folder", trap, run, "{out}.bin", 1, "{}")
+			return append(named(fmt.Sprint("data/out/", run)), "--command", next, "--command", s.pythonCommand("read.py", "{}"))
 		}},
 	}
 	run, refused := 0, 0
 	for _, use := range uses {
-		try := func(shape, trap string, moment int) outcome {
+		try := func(shape, trap string, moment int) runResult {
 			run++
-			maker := s.python("make.py", shape, trap, moment, use.out, use.padding, "{}")
-			got := s.submit(append([]string{"-q", "--retries", "0", "data/a.csv", "--command", maker}, use.args(run, trap)...)...)
+			maker := s.pythonCommand("make.py", shape, trap, moment, use.out, use.padding, "{}")
+			got := s.submitAndWait(append([]string{"-q", "--retries", "0", "data/a.csv", "--command", maker}, use.args(run, trap)...)...)
 			what := fmt.Sprintf("a %s into %s, with a %s at moment %d", shape, use.name, trap, moment)
 			s.keys.Check(t, what)
 			if got.status != 0 && got.status != 1 || strings.Contains(got.stderr, "peer.sock") {

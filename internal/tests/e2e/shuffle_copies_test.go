@@ -19,7 +19,7 @@ drawn AS (SELECT id, v, place, count(*) OVER (PARTITION BY lot) AS drawn FROM ra
 counted AS (SELECT id, v, place, drawn, count(*) OVER (PARTITION BY v) AS n FROM drawn)
 SELECT count(*) AS rows, sum(hash(id, v, place, n, drawn > 0)) AS checksum FROM counted`
 
-func TestShuffleCopies_LostHostCostsOnlyItsRunningBatches(t *testing.T) {
+func TestShuffle_LostHostCostsOnlyItsRunningBatches(t *testing.T) {
 	t.Parallel()
 	const files = 48
 	phases := map[string]func(*pb.JobStats) bool{
@@ -40,17 +40,17 @@ func TestShuffleCopies_LostHostCostsOnlyItsRunningBatches(t *testing.T) {
 					c.startPrivateWorker(name, "--host", name[:1])
 				}
 
-				id := c.begin("--batch", "1files", "--partitions", "16", threeShuffles, c.path("in"))
+				id := c.submitAsync("--batch", "1files", "--partitions", "16", threeShuffles, c.path("in"))
 				c.eventually("the query is "+phase, func() bool { return hasBegun(c.job(id).GetStats()) })
 				for _, name := range lost {
 					c.signalWorker(name, signal)
 					defer c.members[name].kill()
 				}
-				if len(c.held("a?")) == 0 {
+				if len(c.localOutputFiles("a?")) == 0 {
 					t.Fatal("the host has no shuffle data")
 				}
 
-				c.ends(id, "done")
+				c.awaitJobEnd(id, "done")
 				if got := c.run("result", id); got.stdout != want.stdout || want.status != 0 {
 					t.Errorf("got %+v, want %+v", got, want)
 				}
@@ -59,7 +59,7 @@ func TestShuffleCopies_LostHostCostsOnlyItsRunningBatches(t *testing.T) {
 				if stats := job.GetStats(); note.LostShuffleServer.In(job.GetNotes()) != nil || stats.GetRetries() > 4 || stats.GetMerges() == 0 {
 					t.Errorf("want merges, no restart and few retries, got %v", job)
 				}
-				c.eventually("the files are deleted", func() bool { return len(c.held("[bc]1"))+len(c.storedOutputs()) == 0 })
+				c.eventually("the files are deleted", func() bool { return len(c.localOutputFiles("[bc]1"))+len(c.storedOutputs()) == 0 })
 			})
 		}
 	}

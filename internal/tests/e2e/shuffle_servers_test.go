@@ -28,50 +28,50 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-const sortedFiles = 12
+const sortInputFiles = 12
 
-// sortedPart returns the lines of one file of a sort's input.
-func (s *heldSort) sortedPart(file int) (lines []string) {
-	for id := file * s.rows; id < (file+1)*s.rows; id++ {
+// inputLines returns the lines of one file of a sort's input.
+func (s *pausedSort) inputLines(file int) (lines []string) {
+	for id := file * s.rowsPerFile; id < (file+1)*s.rowsPerFile; id++ {
 		lines = append(lines, fmt.Sprintf("v%x,%d\n", md5.Sum(fmt.Append(nil, id)), id))
 	}
 	return lines
 }
 
-// heldSort is a sort on several workers of one host, with TLS and a private store. Its input is on a web server, which withholds
+// pausedSort is a sort on several workers of one host, with TLS and a private store. Its input is on a web server, which withholds
 // the last file while the test injects a fault.
-type heldSort struct {
+type pausedSort struct {
 	*cluster
 	id            string
-	rows          int    // in each file
+	rowsPerFile   int    // in each file
 	shuffleServer string // a worker that holds outputs on its own disk
 	inputURL      string
-	lost          []string // the workers that were killed, and so leave their files behind
-	goOn          chan struct{}
+	killedWorkers []string // the workers that were killed, and so leave their files behind
+	resume        chan struct{}
 }
 
-func startHeldSort(t *testing.T, workerFlags map[string][]string, flags ...string) *heldSort {
-	return startSortOn(t, 3, 4_000, workerFlags, flags...)
+func startPausedSort(t *testing.T, workerFlags map[string][]string, flags ...string) *pausedSort {
+	return startPausedSortOfSize(t, 3, 4_000, workerFlags, flags...)
 }
 
 // newPrivateCluster starts a coordinator with TLS, whose store the workers can't access.
 func newPrivateCluster(t *testing.T) *cluster {
-	w := parallel(t, nil)
-	w.want(outcome{status: w.run("admin", "certs", "pki").status}, 0, "")
-	c := w.newCluster(0, certificate("coordinator")...)
+	w := newParallelEnv(t, nil)
+	w.wantExit(runResult{status: w.run("admin", "certs", "pki").status}, 0, "")
+	c := w.newCluster(0, memberTLSFlags("coordinator")...)
 	c.hideStore()
-	w.env = append(w.env, "MILLRACE_TLS_CA="+w.path("pki/ca.crt"), "MILLRACE_TLS_CERT="+w.path("pki/operator.crt"), "MILLRACE_TLS_KEY="+w.path("pki/operator.key"))
+	w.extraEnv = append(w.extraEnv, "MILLRACE_TLS_CA="+w.path("pki/ca.crt"), "MILLRACE_TLS_CERT="+w.path("pki/operator.crt"), "MILLRACE_TLS_KEY="+w.path("pki/operator.key"))
 	return c
 }
 
 func (c *cluster) startPrivateWorker(name string, flags ...string) {
-	c.startProgram(millrace, name, slices.Concat(certificate("worker"), []string{"--data-root", c.dir}, flags)...).sick = true
-	c.attached(name)
+	c.startRestrictedWorker(millraceBinary, name, slices.Concat(memberTLSFlags("worker"), []string{"--data-root", c.dir}, flags)...).mayLogErrors = true
+	c.awaitWorkerReady(name)
 }
 
-func startSortOn(t *testing.T, workers, rows int, workerFlags map[string][]string, flags ...string) *heldSort {
-	s := &heldSort{cluster: newPrivateCluster(t), rows: rows, goOn: make(chan struct{})}
-	web := httptest.NewServer(http.HandlerFunc(s.serve))
+func startPausedSortOfSize(t *testing.T, workers, rows int, workerFlags map[string][]string, flags ...string) *pausedSort {
+	s := &pausedSort{cluster: newPrivateCluster(t), rowsPerFile: rows, resume: make(chan struct{})}
+	web := httptest.NewServer(http.HandlerFunc(s.serveInput))
 	t.Cleanup(web.Close)
 	s.inputURL = web.URL
 	for n := range workers {
@@ -79,35 +79,35 @@ func startSortOn(t *testing.T, workers, rows int, workerFlags map[string][]strin
 		s.startPrivateWorker(name, append(workerFlags[name], "--data-root", web.URL)...)
 	}
 	args := append([]string{"--batch", "1files", "--partitions", "6", "FROM input ORDER BY v"}, flags...)
-	for file := range sortedFiles {
+	for file := range sortInputFiles {
 		args = append(args, fmt.Sprintf("%s/%02d.csv", web.URL, file))
 	}
-	s.id = s.begin(args...)
+	s.id = s.submitAsync(args...)
 	s.chooseShuffleServer()
 	return s
 }
 
 // chooseShuffleServer waits until the job waits for its last file, and chooses the worker with the most outputs.
-func (s *heldSort) chooseShuffleServer() {
-	s.eventually("all but the last file are read", func() bool { return s.job(s.id).GetStats().GetBatchesDone() >= sortedFiles-1 })
-	s.eventually("the copies of losing attempts are deleted", func() bool { return len(s.held("*")) <= 2*(sortedFiles-1) })
+func (s *pausedSort) chooseShuffleServer() {
+	s.eventually("all but the last file are read", func() bool { return s.job(s.id).GetStats().GetBatchesDone() >= sortInputFiles-1 })
+	s.eventually("the copies of losing attempts are deleted", func() bool { return len(s.localOutputFiles("*")) <= 2*(sortInputFiles-1) })
 	for name := range s.members {
-		if len(s.held(name)) > len(s.held(s.shuffleServer)) {
+		if len(s.localOutputFiles(name)) > len(s.localOutputFiles(s.shuffleServer)) {
 			s.shuffleServer = name
 		}
 	}
 }
 
-func (s *heldSort) killWorker(name string) {
+func (s *pausedSort) killWorker(name string) {
 	s.members[name].kill()
-	s.lost = append(s.lost, name)
+	s.killedWorkers = append(s.killedWorkers, name)
 }
 
-func killShuffleServer(s *heldSort) { s.killWorker(s.shuffleServer) }
+func killShuffleServer(s *pausedSort) { s.killWorker(s.shuffleServer) }
 
 // awaitRepair waits until the store has the content of all files that the shuffle server has left behind.
-func (s *heldSort) awaitRepair() {
-	s.eventually("the outputs are repaired", func() bool { return len(s.storedOutputs()) >= len(s.held(s.shuffleServer)) })
+func (s *pausedSort) awaitRepair() {
+	s.eventually("the outputs are repaired", func() bool { return len(s.storedOutputs()) >= len(s.localOutputFiles(s.shuffleServer)) })
 }
 
 func (c *cluster) storedOutputs() []string {
@@ -115,63 +115,63 @@ func (c *cluster) storedOutputs() []string {
 	return files
 }
 
-func replaceLeader(s *heldSort) {
+func replaceLeader(s *pausedSort) {
 	s.signalAll(syscall.SIGSTOP) // pause the workers until the new leader's store is hidden
 	s.coordinator.kill()
-	s.coordinator = s.startCoordinator(s.server(), s.gossip())
+	s.coordinator = s.startCoordinator(s.serverAddress(), s.gossipAddress())
 	s.hideStore()
 	s.signalAll(syscall.SIGCONT)
 }
 
-func drainShuffleServer(s *heldSort) {
+func drainShuffleServer(s *pausedSort) {
 	s.run("workers", "drain", s.shuffleServer)
-	s.eventually("its outputs are in the store", func() bool { return len(s.held(s.shuffleServer)) == 0 })
+	s.eventually("its outputs are in the store", func() bool { return len(s.localOutputFiles(s.shuffleServer)) == 0 })
 }
 
-func (s *heldSort) serve(w http.ResponseWriter, r *http.Request) {
+func (s *pausedSort) serveInput(w http.ResponseWriter, r *http.Request) {
 	var file int
 	fmt.Sscanf(r.URL.Path, "/%d.csv", &file)
 	// Withhold the last file only after planning, which is certainly over once a worker holds outputs.
-	withheld := file == sortedFiles-1
-	for tick := time.Tick(50 * time.Millisecond); withheld && len(s.held("*")) > 0; {
+	withheld := file == sortInputFiles-1
+	for tick := time.Tick(50 * time.Millisecond); withheld && len(s.localOutputFiles("*")) > 0; {
 		select {
 		case <-tick:
-		case <-s.goOn:
+		case <-s.resume:
 			withheld = false
 		case <-r.Context().Done():
 			return
 		}
 	}
 	w.Header().Set("ETag", `"1"`)
-	http.ServeContent(w, r, "", time.Unix(1e9, 0), strings.NewReader("v,id\n"+strings.Join(s.sortedPart(file), "")))
+	http.ServeContent(w, r, "", time.Unix(1e9, 0), strings.NewReader("v,id\n"+strings.Join(s.inputLines(file), "")))
 }
 
-// held returns the output files that a worker holds on its own disk.
-func (c *cluster) held(worker string) []string {
+// localOutputFiles returns the output files that a worker holds on its own disk.
+func (c *cluster) localOutputFiles(worker string) []string {
 	files, _ := filepath.Glob(c.path("temp-" + worker + "/*/held-*"))
 	return files
 }
 
 // survivors returns the names of the workers that are not lost, in order.
-func (s *heldSort) survivors() []string {
-	return slices.DeleteFunc(slices.Sorted(maps.Keys(s.members)), func(name string) bool { return slices.Contains(s.lost, name) })
+func (s *pausedSort) survivors() []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(s.members)), func(name string) bool { return slices.Contains(s.killedWorkers, name) })
 }
 
-func (s *heldSort) signalAll(signal syscall.Signal) {
+func (s *pausedSort) signalAll(signal syscall.Signal) {
 	for _, name := range s.survivors() {
 		s.signalWorker(name, signal)
 	}
 }
 
-// finishes lets the job end, and checks its result. It also checks how often the job has restarted, and that no
+// resumeAndWantResult lets the job end, and checks its result. It also checks how often the job has restarted, and that no
 // shuffle data is left.
-func (s *heldSort) finishes(restarts int) {
+func (s *pausedSort) resumeAndWantResult(restarts int) {
 	s.Helper()
-	close(s.goOn)
-	s.ends(s.id, "done")
+	close(s.resume)
+	s.awaitJobEnd(s.id, "done")
 	var want []string
-	for file := range sortedFiles {
-		want = append(want, s.sortedPart(file)...)
+	for file := range sortInputFiles {
+		want = append(want, s.inputLines(file)...)
 	}
 	slices.Sort(want)
 	if got := s.run("result", s.id); got.stdout != "v,id\n"+strings.Join(want, "") {
@@ -183,13 +183,13 @@ func (s *heldSort) finishes(restarts int) {
 		s.Errorf("the job has the notes %v\n%s", notes, s.logs())
 	}
 	for _, name := range s.survivors() {
-		s.eventually("the files are deleted", func() bool { return len(s.held(name))+len(s.storedOutputs()) == 0 })
+		s.eventually("the files are deleted", func() bool { return len(s.localOutputFiles(name))+len(s.storedOutputs()) == 0 })
 	}
 }
 
-func TestShuffleServersServeOnlyLeases(t *testing.T) {
-	s := startHeldSort(t, map[string][]string{"w3": {"--exchange-port", "none"}})
-	if len(s.held("w3")) > 0 || strings.Contains(s.members["w3"].log.String(), "port for other workers") {
+func TestShuffle_ServerRequiresValidLease(t *testing.T) {
+	s := startPausedSort(t, map[string][]string{"w3": {"--exchange-port", "none"}})
+	if len(s.localOutputFiles("w3")) > 0 || strings.Contains(s.members["w3"].log.String(), "port for other workers") {
 		t.Errorf("a worker without a port holds outputs")
 	}
 	address := regexp.MustCompile(`workers is open.* address=(\S+)`).FindStringSubmatch(s.members[s.shuffleServer].log.String())[1]
@@ -215,24 +215,24 @@ func TestShuffleServersServeOnlyLeases(t *testing.T) {
 			t.Errorf("a %s without a lease gets %v", role, err)
 		}
 	}
-	s.finishes(0)
+	s.resumeAndWantResult(0)
 	s.eventually("the outputs are deleted, and the port is closed", func() bool {
-		return len(s.held("*")) == 0 && status.Code(read("worker")) == codes.Unavailable
+		return len(s.localOutputFiles("*")) == 0 && status.Code(read("worker")) == codes.Unavailable
 	})
 }
 
-func TestShuffleServersSurvive(t *testing.T) {
+func TestShuffle_SortSurvivesServerAndLeaderFaults(t *testing.T) {
 	t.Parallel()
 	for name, fault := range map[string]struct {
 		restarts int
-		do       func(*heldSort)
+		do       func(*pausedSort)
 	}{
-		"two losses with a repair between them": {0, func(s *heldSort) {
+		"two losses with a repair between them": {0, func(s *pausedSort) {
 			killShuffleServer(s)
 			s.awaitRepair()
 			s.killWorker(s.survivors()[0])
 		}},
-		"both copies lost": {1, func(s *heldSort) {
+		"both copies lost": {1, func(s *pausedSort) {
 			s.signalAll(syscall.SIGSTOP)
 			for _, name := range s.survivors() {
 				s.signalWorker(name, syscall.SIGKILL)
@@ -240,7 +240,7 @@ func TestShuffleServersSurvive(t *testing.T) {
 			}
 			s.startPrivateWorker("new", "--data-root", s.inputURL)
 		}},
-		"leader lost during a repair": {0, func(s *heldSort) {
+		"leader lost during a repair": {0, func(s *pausedSort) {
 			s.signalAll(syscall.SIGSTOP)
 			killShuffleServer(s)
 			s.eventually("the worker is gone", func() bool { return s.workerState(s.shuffleServer) != "ready" })
@@ -248,44 +248,44 @@ func TestShuffleServersSurvive(t *testing.T) {
 			s.awaitRepair()
 			s.killWorker(s.survivors()[0])
 		}},
-		"damaged": {0, func(s *heldSort) {
-			for _, file := range s.held(s.shuffleServer) {
+		"damaged": {0, func(s *pausedSort) {
+			for _, file := range s.localOutputFiles(s.shuffleServer) {
 				must.OK(s, os.Truncate(file, 1000))
 			}
 		}},
 		"drained": {0, drainShuffleServer},
-		"all drained": {0, func(s *heldSort) {
+		"all drained": {0, func(s *pausedSort) {
 			s.run("workers", "drain", "--within", "1s", "w1", "w2", "w3")
-			s.eventually("the outputs are in the store", func() bool { return len(s.held("*")) == 0 })
+			s.eventually("the outputs are in the store", func() bool { return len(s.localOutputFiles("*")) == 0 })
 			s.startPrivateWorker("new", "--data-root", s.inputURL)
 		}},
 		"new leader": {0, replaceLeader},
-		"cancelled and retried": {0, func(s *heldSort) {
+		"cancelled and retried": {0, func(s *pausedSort) {
 			s.run("cancel", s.id)
-			s.eventually("the outputs are deleted", func() bool { return len(s.held("*")) == 0 })
+			s.eventually("the outputs are deleted", func() bool { return len(s.localOutputFiles("*")) == 0 })
 			if notes := s.job(s.id).GetNotes(); note.RetryStartsOver.In(notes) == nil {
 				s.Errorf("the cancelled job has the notes %v", notes)
 			}
 			// Run the retry in the background, because it waits for the result.
-			s.spawn(millrace, "retry", s.id)
-			s.eventually("the job runs again", func() bool { return len(s.held("*")) > 0 })
+			s.spawn(millraceBinary, "retry", s.id)
+			s.eventually("the job runs again", func() bool { return len(s.localOutputFiles("*")) > 0 })
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := startHeldSort(t, nil)
+			s := startPausedSort(t, nil)
 			fault.do(s)
-			s.finishes(fault.restarts)
+			s.resumeAndWantResult(fault.restarts)
 		})
 	}
 }
 
 // One worker has room for only about one output, so it fails both as a producer and as a partner.
-func TestShuffleCopies_FullDiskSendsOutputsToTheStore(t *testing.T) {
-	s := startSortOn(t, 3, 12_000, map[string][]string{"w2": {"--temp-bytes", "1MiB"}})
+func TestShuffle_FullDiskSendsOutputsToStore(t *testing.T) {
+	s := startPausedSortOfSize(t, 3, 12_000, map[string][]string{"w2": {"--temp-bytes", "1MiB"}})
 	if len(s.storedOutputs()) == 0 {
-		t.Errorf("no output is in the store, and the full worker has %d files", len(s.held("w2")))
+		t.Errorf("no output is in the store, and the full worker has %d files", len(s.localOutputFiles("w2")))
 	}
-	s.finishes(0)
+	s.resumeAndWantResult(0)
 	if retries := s.job(s.id).GetStats().GetRetries(); retries > 0 {
 		t.Errorf("the full disk has cost %d retries", retries)
 	}
@@ -293,15 +293,15 @@ func TestShuffleCopies_FullDiskSendsOutputsToTheStore(t *testing.T) {
 
 // Without a fault, no output passes the coordinator, not even those of the first batches. After a loss, only the
 // outputs of which the lost worker had a copy do.
-func TestALostShuffleServerKeepsTheExchangeOffTheCoordinator(t *testing.T) {
-	s := startSortOn(t, 4, 4_000, nil)
-	if held, stored := len(s.held("*")), len(s.storedOutputs()); held < 2*(sortedFiles-1) || stored > 0 {
-		t.Fatalf("%d outputs have %d files on workers, and %d in the store", sortedFiles-1, held, stored)
+func TestShuffle_RepairStoresOnlyLostOutputs(t *testing.T) {
+	s := startPausedSortOfSize(t, 4, 4_000, nil)
+	if held, stored := len(s.localOutputFiles("*")), len(s.storedOutputs()); held < 2*(sortInputFiles-1) || stored > 0 {
+		t.Fatalf("%d outputs have %d files on workers, and %d in the store", sortInputFiles-1, held, stored)
 	}
 	killShuffleServer(s)
 	s.awaitRepair()
-	if lost, stored := len(s.held(s.shuffleServer)), len(s.storedOutputs()); stored != lost {
+	if lost, stored := len(s.localOutputFiles(s.shuffleServer)), len(s.storedOutputs()); stored != lost {
 		t.Errorf("%d copies were lost, but %d outputs are in the store", lost, stored)
 	}
-	s.finishes(0)
+	s.resumeAndWantResult(0)
 }

@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-func TestSourcesThatAreNotThere(t *testing.T) {
-	w := parallel(t, map[string]string{"a.txt": "a\n", "hidden/.x": "", "[": "bracket\n"})
+func TestSource_MissingInputIsExplained(t *testing.T) {
+	w := newParallelEnv(t, map[string]string{"a.txt": "a\n", "hidden/.x": "", "[": "bracket\n"})
 	if err := os.Mkdir(w.path("empty"), 0o755); err != nil {
 		t.Fatal(err)
 	}
@@ -42,13 +42,13 @@ func TestSourcesThatAreNotThere(t *testing.T) {
 		if entry == "x\xff" {
 			status = 2
 		}
-		w.want(got, status, "", said)
+		w.wantExit(got, status, "", said)
 	}
-	w.done(w.run("run", "-q", "--command", "cat", "["), "bracket\n")
+	w.wantSuccess(w.run("run", "-q", "--command", "cat", "["), "bracket\n")
 }
 
-func TestSourcesWithoutPermission(t *testing.T) {
-	w := parallel(t, map[string]string{"open/a.txt": "a\n", "closed/b.txt": "b\n", "c.txt": "c\n"})
+func TestSource_UnreadableInputIsExplained(t *testing.T) {
+	w := newParallelEnv(t, map[string]string{"open/a.txt": "a\n", "closed/b.txt": "b\n", "c.txt": "c\n"})
 	if err := os.Chmod(w.path("closed"), 0); err != nil {
 		t.Fatal(err)
 	}
@@ -56,23 +56,23 @@ func TestSourcesWithoutPermission(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer os.Chmod(w.path("closed"), 0o755)
-	run := func(entry string) outcome {
+	run := func(entry string) runResult {
 		cmd := w.command("run", "--command", "cat", entry)
 		if os.Geteuid() == 0 {
-			w.asNobody(cmd)
+			w.dropToNobody(cmd)
 		}
-		return w.finish(cmd)
+		return w.runCommand(cmd)
 	}
-	w.fails(run("closed"), "closed: can't be read: permission denied")
-	w.fails(run("**/*.txt"), "closed: can't be read: permission denied")
-	w.fails(run("."), "closed: can't be read: permission denied")
-	w.fails(run("c.txt"), "c.txt: can't be read: permission denied")
-	w.done(run("open"), "a\n")
+	w.wantFailure(run("closed"), "closed: can't be read: permission denied")
+	w.wantFailure(run("**/*.txt"), "closed: can't be read: permission denied")
+	w.wantFailure(run("."), "closed: can't be read: permission denied")
+	w.wantFailure(run("c.txt"), "c.txt: can't be read: permission denied")
+	w.wantSuccess(run("open"), "a\n")
 }
 
-// asNobody makes a command run as the user "nobody" if the test runs as root, because root ignores file
+// dropToNobody makes a command run as the user "nobody" if the test runs as root, because root ignores file
 // permissions.
-func (w *world) asNobody(cmd *exec.Cmd) {
+func (w *testEnv) dropToNobody(cmd *exec.Cmd) {
 	const nobody = 65534
 	for dir := w.dir; len(dir) > len(os.TempDir()); dir = filepath.Dir(dir) {
 		if err := os.Chmod(dir, 0o755); err != nil {
@@ -85,7 +85,7 @@ func (w *world) asNobody(cmd *exec.Cmd) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: nobody, Gid: nobody, NoSetGroups: true}}
 }
 
-func TestOddTexts(t *testing.T) {
+func TestSource_HandlesEmptyFilesBOMsAndLineEndings(t *testing.T) {
 	t.Parallel()
 	needSQL(t)
 	const mark = "\xef\xbb\xbf"
@@ -108,53 +108,53 @@ func TestOddTexts(t *testing.T) {
 		"JSON blank lines":     {"a.jsonl", "{\"a\":1}\n\n\n{\"a\":2}\n\n", "a\n1\n2\n"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := parallel(t, map[string]string{c.file: c.text})
+			w := newParallelEnv(t, map[string]string{c.file: c.text})
 			query := "SELECT * FROM input"
 			if c.file == "a.txt" {
 				query = "SELECT line FROM input"
 			}
-			w.done(w.run("run", "-q", "--sql", query, c.file), c.want)
+			w.wantSuccess(w.run("run", "-q", "--sql", query, c.file), c.want)
 		})
 	}
 }
 
-func TestUTF16IsRefused(t *testing.T) {
+func TestSource_QueryRefusesUTF16(t *testing.T) {
 	needSQL(t)
-	w := parallel(t, map[string]string{
+	w := newParallelEnv(t, map[string]string{
 		"le.csv": "\xff\xfek\x00,\x00v\x00\n\x00", "be.csv": "\xfe\xff\x00k\x00,\x00v\x00\n",
 		"bare.csv": "k\x00,\x00v\x00\n\x00x\x00,\x001\x00\n\x00", "le.jsonl": "\xff\xfe{\x00}\x00\n\x00", "le.txt": "\xff\xfea\x00\n\x00",
 	})
 	for _, file := range []string{"le.csv", "be.csv", "bare.csv", "le.jsonl", "le.txt"} {
-		w.fails(w.run("run", "--sql", "SELECT * FROM input", file), file, "UTF-16", "convert it to UTF-8", "iconv")
+		w.wantFailure(w.run("run", "--sql", "SELECT * FROM input", file), file, "UTF-16", "convert it to UTF-8", "iconv")
 	}
 }
 
-func TestAProgramGetsUTF16(t *testing.T) {
+func TestSource_CommandReceivesUTF16Unchanged(t *testing.T) {
 	const text = "\xff\xfek\x00,\x00v\x00\n\x00"
-	w := parallel(t, map[string]string{"a.csv": text})
-	w.done(w.run("run", "-q", "--command", "cat", "a.csv"), text)
+	w := newParallelEnv(t, map[string]string{"a.csv": text})
+	w.wantSuccess(w.run("run", "-q", "--command", "cat", "a.csv"), text)
 }
 
-func TestLastLinesOfFilesStayApart(t *testing.T) {
-	w := parallel(t, map[string]string{"a.txt": "1\n2", "b.txt": "3", "c.txt": "4\n"})
-	w.done(w.run("run", "-q", "--command", "cat", "a.txt", "b.txt", "c.txt"), "1\n2\n3\n4\n")
+func TestSource_UnterminatedLastLinesStaySeparate(t *testing.T) {
+	w := newParallelEnv(t, map[string]string{"a.txt": "1\n2", "b.txt": "3", "c.txt": "4\n"})
+	w.wantSuccess(w.run("run", "-q", "--command", "cat", "a.txt", "b.txt", "c.txt"), "1\n2\n3\n4\n")
 }
 
-func TestRecordsOfSeveralLinesStayTogether(t *testing.T) {
+func TestSource_MultilineRecordsStayTogether(t *testing.T) {
 	needSQL(t)
 	const fasta = ">a\nAC\nGT\n>b\nX\n>c\nA\nC\nG\n"
-	w := parallel(t, map[string]string{"a.fa": fasta, "f.py": "def f(record): return str(record.count('\\n'))\n"})
+	w := newParallelEnv(t, map[string]string{"a.fa": fasta, "f.py": "def f(record): return str(record.count('\\n'))\n"})
 	run := func(args ...string) []string { return append([]string{"run", "-q", "--record-start", "^>"}, args...) }
-	w.done(w.run(run("--batch", "2", "--command", "wc -l", "a.fa")...), "5\n4\n")
-	w.done(w.run(run("--batch", "1/9", "--command", "cat", "a.fa")...), fasta)
-	w.done(w.run(run("--batch", "1/5", "--sql", "SELECT length(line) AS n FROM input", "a.fa")...), "n\n8\n4\n8\n")
-	w.done(w.run(run("--follow", "--dry-run", "--sql", "SELECT length(line) AS n FROM input", "a.fa")...), "n\n8\n4\n8\n")
-	w.done(w.run(run("--python", "f.py:f", "a.fa")...), "line\n2\n1\n3\n")
-	w.done(w.run(run("--batch", "1/1", "--max-bad", "1", "--shell", "--command", "awk '/X/ { exit 1 } 1'", "a.fa")...), ">a\nAC\nGT\n>c\nA\nC\nG\n")
+	w.wantSuccess(w.run(run("--batch", "2", "--command", "wc -l", "a.fa")...), "5\n4\n")
+	w.wantSuccess(w.run(run("--batch", "1/9", "--command", "cat", "a.fa")...), fasta)
+	w.wantSuccess(w.run(run("--batch", "1/5", "--sql", "SELECT length(line) AS n FROM input", "a.fa")...), "n\n8\n4\n8\n")
+	w.wantSuccess(w.run(run("--follow", "--dry-run", "--sql", "SELECT length(line) AS n FROM input", "a.fa")...), "n\n8\n4\n8\n")
+	w.wantSuccess(w.run(run("--python", "f.py:f", "a.fa")...), "line\n2\n1\n3\n")
+	w.wantSuccess(w.run(run("--batch", "1/1", "--max-bad", "1", "--shell", "--command", "awk '/X/ { exit 1 } 1'", "a.fa")...), ">a\nAC\nGT\n>c\nA\nC\nG\n")
 }
 
 // If a file changes after planning, the change is detected, and the file is not read as if it were unchanged.
-func TestFilesThatChange(t *testing.T) {
+func TestSource_FileChangedAfterPlanningFailsCommand(t *testing.T) {
 	t.Parallel()
 	long := strings.Repeat("x,1\n", 1000)
 	for how, change := range map[string]func(path string) error{
@@ -171,13 +171,13 @@ func TestFilesThatChange(t *testing.T) {
 	} {
 		for _, format := range []string{"csv", "csv.gz", "jsonl", "txt"} {
 			t.Run(how+" "+format, func(t *testing.T) {
-				w := parallel(t, map[string]string{"a.txt": "first\n"})
+				w := newParallelEnv(t, map[string]string{"a.txt": "first\n"})
 				w.write("b."+format, long)
 				if format == "csv.gz" {
 					w.write("b.csv.gz", gzipped(t, long))
 				}
-				w.fifo("running")
-				w.fifo("go")
+				w.makeFIFO("running")
+				w.makeFIFO("go")
 				w.write("program", "#!/bin/sh\ncase \"$MILLRACE_FILE\" in *a.txt) echo ready >running; cat go;; esac\ncat >/dev/null\n")
 				cmd := w.command("run", "--slots", "1", "--retries", "0", "--format", "lines", "--command", "sh program", "a.txt", "b."+format)
 				go func() {
@@ -189,7 +189,7 @@ func TestFilesThatChange(t *testing.T) {
 						t.Error(err)
 					}
 				}()
-				w.fails(w.finish(cmd), "b."+format, "run the job again")
+				w.wantFailure(w.runCommand(cmd), "b."+format, "run the job again")
 			})
 		}
 	}
@@ -206,13 +206,13 @@ func appendTo(path, text string) error {
 }
 
 // Files that DuckDB reads directly are also checked for changes, before and after the read.
-func TestTablesThatChange(t *testing.T) {
+func TestSource_FileChangedAfterPlanningFailsQuery(t *testing.T) {
 	t.Parallel()
 	needSQL(t)
 	for _, format := range []string{"csv", "parquet", "arrow"} {
 		t.Run(format, func(t *testing.T) {
-			w := parallel(t, map[string]string{"rows.csv": "k,v\n" + strings.Repeat("x,1\n", 1000)})
-			w.convert("rows.csv", "a."+format)
+			w := newParallelEnv(t, map[string]string{"rows.csv": "k,v\n" + strings.Repeat("x,1\n", 1000)})
+			w.convertFile("rows.csv", "a."+format)
 			cmd := w.command("run", "--log", "info", "--start-after", "5s", "--sql", "SELECT sum(v) FROM input", "a."+format)
 			out, err := cmd.StderrPipe()
 			if err != nil {
@@ -221,20 +221,20 @@ func TestTablesThatChange(t *testing.T) {
 			if err := cmd.Start(); err != nil {
 				t.Fatal(err)
 			}
-			said := w.until(out, "job running", func() {
+			said := w.readAndTriggerAt(out, "job running", func() {
 				if err := appendTo(w.path("a."+format), "x,1000\n"); err != nil {
 					t.Error(err)
 				}
 			})
 			// Ignore the error, because ProcessState has the exit status.
 			cmd.Wait()
-			w.fails(outcome{"", said, cmd.ProcessState.ExitCode()}, "a."+format, "changed")
+			w.wantFailure(runResult{"", said, cmd.ProcessState.ExitCode()}, "a."+format, "changed")
 		})
 	}
 }
 
-func TestOddNames(t *testing.T) {
-	w := parallel(t, nil)
+func TestSource_ReadsNamesWithSpecialCharacters(t *testing.T) {
+	w := newParallelEnv(t, nil)
 	names := []string{
 		"#hash", "$dollar", "%41", "'single", "-dash", "a b", "a\nb", "a\"b", "a'b", "a\\b", "a\tb", "br[ack]et", "cur{ly,x}",
 		"qu?estion", "semi;colon", "st*r", "ünïcode 日本", "`touch x`", "~",
@@ -244,40 +244,40 @@ func TestOddNames(t *testing.T) {
 		w.write("odd/"+name+".txt", name+"\n")
 	}
 	want := strings.Join(names, "\n") + "\n"
-	w.done(w.run("run", "-q", "--command", "cat", "odd"), want)
-	w.done(w.run("run", "-q", "--command", "cat", "odd/*.txt"), want)
+	w.wantSuccess(w.run("run", "-q", "--command", "cat", "odd"), want)
+	w.wantSuccess(w.run("run", "-q", "--command", "cat", "odd/*.txt"), want)
 	var each []string
 	for _, name := range names {
 		each = append(each, "odd/"+name+".txt")
 	}
-	w.done(w.run(append([]string{"run", "-q", "--command", "cat"}, each...)...), want)
-	w.done(w.run("run", "-q", "--shell", "--command", `cat "$MILLRACE_FILE"`, "odd"), want)
+	w.wantSuccess(w.run(append([]string{"run", "-q", "--command", "cat"}, each...)...), want)
+	w.wantSuccess(w.run("run", "-q", "--shell", "--command", `cat "$MILLRACE_FILE"`, "odd"), want)
 	if hasSQL {
-		w.done(w.run("run", "-q", "--output-format", "lines", "--sql", "SELECT line FROM input", "odd"), want)
-		w.done(w.run("run", "-q", "--sql", "SELECT count(DISTINCT filename) AS n FROM input", "odd"), fmt.Sprintf("n\n%d\n", len(names)))
+		w.wantSuccess(w.run("run", "-q", "--output-format", "lines", "--sql", "SELECT line FROM input", "odd"), want)
+		w.wantSuccess(w.run("run", "-q", "--sql", "SELECT count(DISTINCT filename) AS n FROM input", "odd"), fmt.Sprintf("n\n%d\n", len(names)))
 	}
 	w.write("odd/bad\xff.txt", "x\n")
-	w.fails(w.run("run", "--command", "cat", "odd"), `bad\xff.txt`, "not UTF-8")
+	w.wantFailure(w.run("run", "--command", "cat", "odd"), `bad\xff.txt`, "not UTF-8")
 }
 
-func TestDeepFoldersAndLoops(t *testing.T) {
-	w := parallel(t, map[string]string{"loop/a/f.txt": "f\n", "loop/b.txt": "b\n"})
+func TestSource_HandlesDeepFoldersAndSymlinkLoops(t *testing.T) {
+	w := newParallelEnv(t, map[string]string{"loop/a/f.txt": "f\n", "loop/b.txt": "b\n"})
 	for link, to := range map[string]string{"loop/a/up": "..", "loop/a/self": ".", "loop/me": "me"} {
 		if err := os.Symlink(to, w.path(link)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	w.done(w.run("run", "-q", "--command", "cat", "loop"), "f\nb\n")
-	w.done(w.run("run", "-q", "--command", "cat", "loop/**/*.txt"), "f\nb\n")
-	w.fails(w.run("run", "-q", "--command", "cat", "loop/me"), "loop/me")
+	w.wantSuccess(w.run("run", "-q", "--command", "cat", "loop"), "f\nb\n")
+	w.wantSuccess(w.run("run", "-q", "--command", "cat", "loop/**/*.txt"), "f\nb\n")
+	w.wantFailure(w.run("run", "-q", "--command", "cat", "loop/me"), "loop/me")
 
 	deep := filepath.Join("deep", strings.Repeat("folder/", 150))
 	w.write(filepath.Join(deep, "x.txt"), "x\n")
-	w.done(w.run("run", "-q", "--command", "cat", "deep"), "x\n")
-	w.done(w.run("run", "-q", "--command", "cat", "deep/**/*.txt"), "x\n")
+	w.wantSuccess(w.run("run", "-q", "--command", "cat", "deep"), "x\n")
+	w.wantSuccess(w.run("run", "-q", "--command", "cat", "deep/**/*.txt"), "x\n")
 }
 
-func TestTinyFiles(t *testing.T) {
+func TestSource_ManyTinyFilesUseBoundedMemory(t *testing.T) {
 	needSQL(t)
 	n := 20_000
 	switch {
@@ -286,25 +286,25 @@ func TestTinyFiles(t *testing.T) {
 	case !longtest.Full():
 		n = 2_000
 	}
-	w := parallel(t, nil)
+	w := newParallelEnv(t, nil)
 	for i := range n {
 		w.write(fmt.Sprintf("tiny/%d/%06d.csv", i%50, i), fmt.Sprintf("k,v\nx,%d\n", i))
 	}
 	want := fmt.Sprintf("n,s\n%d,%d\n", n, n*(n-1)/2)
 	got := w.run("run", "--json", "--sql", "SELECT count(*) AS n, sum(v) AS s FROM input", "tiny/*/*.csv")
-	w.done(got, want)
-	if peak := w.summary(got.stderr).GetLocal().GetPeakMemoryBytes(); peak > 1<<30 {
+	w.wantSuccess(got, want)
+	if peak := w.parseSummary(got.stderr).GetLocal().GetPeakMemoryBytes(); peak > 1<<30 {
 		t.Errorf("%d bytes of memory", peak)
 	}
-	w.done(w.run("run", "-q", "--batch", "500files", "--command", "grep -c x", "--output", "out", "tiny"), "")
+	w.wantSuccess(w.run("run", "-q", "--batch", "500files", "--command", "grep -c x", "--output", "out", "tiny"), "")
 }
 
 // A large sparse file is processed without being held in memory.
-func TestOneLargeFile(t *testing.T) {
+func TestSource_LargeFileUsesBoundedMemory(t *testing.T) {
 	if !longtest.Full() {
 		t.Skip("long")
 	}
-	w := parallel(t, nil)
+	w := newParallelEnv(t, nil)
 	line := strings.Repeat("\x00", 1<<20-1) + "\n"
 	file, err := os.Create(w.path("large.bin"))
 	if err != nil {
@@ -318,8 +318,8 @@ func TestOneLargeFile(t *testing.T) {
 		}
 	}
 	got := w.run("run", "--format", "lines", "--batch", "256MiB", "--json", "--command", "wc -c", "large.bin")
-	w.done(got, strings.Repeat("268435456\n", 4))
-	if peak := w.summary(got.stderr).GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
+	w.wantSuccess(got, strings.Repeat("268435456\n", 4))
+	if peak := w.parseSummary(got.stderr).GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
 		t.Errorf("%d bytes of memory", peak)
 	}
 }

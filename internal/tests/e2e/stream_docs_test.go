@@ -20,21 +20,21 @@ import (
 
 // documentedQuery is a query that appears in the documentation of streams.
 type documentedQuery struct {
-	sql  string
-	late string // the value of --late on the query's line, if any
-	ends bool   // the docs run it as an ordinary job, not as a stream
+	sql        string
+	late       string // the value of --late on the query's line, if any
+	isBatchJob bool   // the docs run it as an ordinary job, not as a stream
 }
 
 var (
-	// queryPlaces matches the four forms in which the docs show a query: an SQL code block, a stage of a job file,
+	// queryPattern matches the four forms in which the docs show a query: an SQL code block, a stage of a job file,
 	// a quoted string, and text in backticks.
-	queryPlaces = regexp.MustCompile("```sql\n([^`]+)```" + `|- sql: \|\n((?: {6}.*\n)+)|- sql: (.+)` +
+	queryPattern = regexp.MustCompile("```sql\n([^`]+)```" + `|- sql: \|\n((?: {6}.*\n)+)|- sql: (.+)` +
 		`|"((?:SELECT|FROM|WITH) [^"\n]+)"|'((?:SELECT|FROM|WITH) [^'\n]+)'|` + "`((?:SELECT|FROM|WITH) [^`\n]+)`")
 	readsInput = regexp.MustCompile(`(?i)\bFROM\s+input\b`)
 	lateFlag   = regexp.MustCompile(`--late (\w+)`)
 )
 
-// documentedQueries returns the queries of a page. It fails if the page has a query in a form that queryPlaces
+// documentedQueries returns the queries of a page. It fails if the page has a query in a form that queryPattern
 // doesn't match.
 func documentedQueries(t *testing.T, page string) (queries []documentedQuery) {
 	data, err := os.ReadFile(filepath.Join("../../../docs", page))
@@ -42,16 +42,16 @@ func documentedQueries(t *testing.T, page string) (queries []documentedQuery) {
 		t.Fatal(err)
 	}
 	text := string(data)
-	if missed := readsInput.FindString(queryPlaces.ReplaceAllString(text, "")); missed != "" {
+	if missed := readsInput.FindString(queryPattern.ReplaceAllString(text, "")); missed != "" {
 		t.Fatalf("%s has a query that queryPlaces misses", page)
 	}
-	for _, at := range queryPlaces.FindAllStringIndex(text, -1) {
-		q := documentedQuery{sql: strings.Join(queryPlaces.FindStringSubmatch(text[at[0]:at[1]])[1:], "")}
+	for _, at := range queryPattern.FindAllStringIndex(text, -1) {
+		q := documentedQuery{sql: strings.Join(queryPattern.FindStringSubmatch(text[at[0]:at[1]])[1:], "")}
 		line, _, _ := strings.Cut(text[strings.LastIndexByte(text[:at[0]], '\n')+1:], "\n")
 		if late := lateFlag.FindStringSubmatch(line); late != nil {
 			q.late = late[1]
 		}
-		q.ends = page == "reference/kafka.md" || strings.Contains(line, "--until now") || strings.Contains(line, "--incremental")
+		q.isBatchJob = page == "reference/kafka.md" || strings.Contains(line, "--until now") || strings.Contains(line, "--incremental")
 		if readsInput.MatchString(q.sql) {
 			queries = append(queries, q)
 		}
@@ -99,12 +99,12 @@ func produceEvents(t *testing.T, broker string) (first string) {
 
 // Each query in the documentation of streams gives the same rows as a stream and as an ordinary job, both locally
 // and on a cluster.
-func TestDocumentedStreamQueries(t *testing.T) {
+func TestStream_DocumentedQueriesMatchBatchJobs(t *testing.T) {
 	needSQL(t)
 	broker := parallelWithKafka(t)
-	w := place(t, nil)
+	w := newLongEnv(t, nil)
 	c := w.newCluster(0)
-	c.start("w1", "--slots", "2")
+	c.startWorker("w1", "--slots", "2")
 	w.write("old/a.json", produceEvents(t, broker))
 	var queries []documentedQuery
 	for _, page := range []string{"guides/stream.md", "reference/streams.md", "reference/kafka.md"} {
@@ -116,12 +116,12 @@ func TestDocumentedStreamQueries(t *testing.T) {
 	for i, q := range queries {
 		if slices.Index(queries, q) == i {
 			t.Log(q.sql)
-			c.checkDocumented(fmt.Sprint("q", i), q, broker)
+			c.checkDocumentedQuery(fmt.Sprint("q", i), q, broker)
 		}
 	}
 }
 
-func (c *cluster) checkDocumented(name string, q documentedQuery, broker string) {
+func (c *cluster) checkDocumentedQuery(name string, q documentedQuery, broker string) {
 	job := func(folder string, follows bool) string {
 		// Ignore the error: encoding a string can't fail.
 		sql, _ := json.Marshal(q.sql)
@@ -135,19 +135,19 @@ func (c *cluster) checkDocumented(name string, q documentedQuery, broker string)
 			"sink: {format: csv, files: {folder: %s%s}}\n", broker, follow, sql, name+folder, every))
 		return name + folder + ".yaml"
 	}
-	c.done(c.run("run", "-q", job("want", false)), "")
+	c.wantSuccess(c.run("run", "-q", job("want", false)), "")
 	want := c.closedRows(name+"want", 0)
 	if len(want) < 3 {
 		c.Fatalf("the events give too few rows for %s: %q", q.sql, want)
 	}
-	if q.ends {
-		c.done(c.submit("-q", job("cluster", false)), "")
+	if q.isBatchJob {
+		c.wantSuccess(c.submitAndWait("-q", job("cluster", false)), "")
 		if got := c.closedRows(name+"cluster", 0); !slices.Equal(got, want) {
 			c.Errorf("%s gives %q on a cluster, and %q alone", q.sql, got, want)
 		}
 		return
 	}
-	alone, id := c.spawn(millrace, "run", job("alone", true)), c.begin(job("cluster", true))
+	alone, id := c.spawn(millraceBinary, "run", job("alone", true)), c.submitAsync(job("cluster", true))
 	for _, folder := range []string{"alone", "cluster"} {
 		c.eventually(folder+": the rows of "+q.sql, func() bool {
 			if alone.Exited() || c.job(id).GetFailure() != nil {
@@ -168,9 +168,9 @@ func (c *cluster) checkDocumented(name string, q documentedQuery, broker string)
 
 // closedRows applies latestRows to the CSV files in a folder. It omits the headers, and the rows from lastYear,
 // whose windows are still open.
-func (w *world) closedRows(folder string, keys int) []string {
+func (w *testEnv) closedRows(folder string, keys int) []string {
 	var text strings.Builder
-	for _, name := range w.list(folder) {
+	for _, name := range w.listFolder(folder) {
 		if strings.HasPrefix(name, "part-") {
 			_, rows, _ := strings.Cut(w.read(folder+"/"+name), "\n")
 			text.WriteString(rows)

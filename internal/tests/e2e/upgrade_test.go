@@ -13,30 +13,30 @@ import (
 
 // oldBinary returns the binary from which a test upgrades. scripts/upgrade sets MILLRACE_BEFORE; without it, a test
 // upgrades the current version to itself.
-func oldBinary() string { return cmp.Or(os.Getenv("MILLRACE_BEFORE"), millrace) }
+func oldBinary() string { return cmp.Or(os.Getenv("MILLRACE_BEFORE"), millraceBinary) }
 
 // runOld is like run, but uses the old binary.
-func (w *world) runOld(args ...string) outcome {
+func (w *testEnv) runOld(args ...string) runResult {
 	w.Helper()
 	cmd := w.command(args...)
 	cmd.Path = oldBinary()
-	return w.finish(cmd)
+	return w.runCommand(cmd)
 }
 
-// TestUpgrade takes a running job, a queued job and a stream through a rolling upgrade. First a standby replaces the
+// TestUpgrade_RollingRestartKeepsJobsAndStreams takes a running job, a queued job and a stream through a rolling upgrade. First a standby replaces the
 // coordinator, and then each worker is replaced.
-func TestUpgrade(t *testing.T) {
-	stream := newStreamRuns(t)
+func TestUpgrade_RollingRestartKeepsJobsAndStreams(t *testing.T) {
+	stream := newNumberStream(t)
 	c := stream.cluster
 	c.members = map[string]*process{}
 	useCoordinator := func(p *process) {
 		c.coordinator = p
-		c.world.env = append(c.world.env, "MILLRACE_SERVER="+c.server())
+		c.testEnv.extraEnv = append(c.testEnv.extraEnv, "MILLRACE_SERVER="+c.serverAddress())
 	}
 	startWorker := func(binary, name string, flags ...string) {
-		c.env = []string{"GATE=" + c.path("gates/"+name)}
-		c.startProgram(binary, name, append(flags, "--slots", "4", "--data-root", c.dir, "--allow-command", "*", "--allow-env", "GATE")...)
-		c.attached(name)
+		c.workerEnv = []string{"GATE=" + c.path("gates/"+name)}
+		c.startRestrictedWorker(binary, name, append(flags, "--slots", "4", "--data-root", c.dir, "--allow-command", "*", "--allow-env", "GATE")...)
+		c.awaitWorkerReady(name)
 	}
 	submitOld := func(args ...string) string {
 		got := c.runOld(append([]string{"submit"}, args...)...)
@@ -47,24 +47,24 @@ func TestUpgrade(t *testing.T) {
 	}
 	streamAdvances := func() {
 		t.Helper()
-		stream.add()
-		stream.catchesUp()
+		stream.appendRecord()
+		stream.awaitCaughtUp()
 	}
 
-	useCoordinator(c.launch(oldBinary(), "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", c.path("store")))
+	useCoordinator(c.spawnAndAwaitStartup(oldBinary(), "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", c.path("store")))
 	names := []string{"w1", "w2"}
 	for _, name := range names {
 		startWorker(oldBinary(), name)
 	}
 	// The count is exact only if both the stream's state and its committed offsets survive.
-	stream.add()
-	submitOld(stream.job("SELECT count(*) AS n FROM input")...)
-	stream.catchesUp()
+	stream.appendRecord()
+	submitOld(stream.writeJobFile("SELECT count(*) AS n FROM input")...)
+	stream.awaitCaughtUp()
 
 	// The first item finishes at once, and the last waits for the end of the upgrade. The others wait for their
 	// worker's gate. An old worker's gate opens only when it drains, so new workers must run most of the old plan.
 	const script = `read item; case $item in first) GATE=/;; last) GATE=$(dirname "$GATE")/end;; esac; until [ -e "$GATE" ]; do sleep 0.1; done; echo "$item"`
-	items := slices.Concat([]string{"first"}, numbered("item", 40), []string{"last"})
+	items := slices.Concat([]string{"first"}, numberedLines("item", 40), []string{"last"})
 	text := strings.Join(items, "\n") + "\n"
 	c.write("in.txt", text)
 	job := []string{"--key", "nightly", "--batch", "1", "--speculate=false", "--command", "sh -c '" + script + "'", "in.txt"}
@@ -72,32 +72,32 @@ func TestUpgrade(t *testing.T) {
 	queued := submitOld("--label", "release=new", "--command", "cat", "in.txt")
 	c.eventually("a batch is done", func() bool { return c.job(running).GetStats().GetBatchesDone() > 0 })
 
-	standby := c.startCoordinator("127.0.0.1:0", "127.0.0.1:0", "--join", c.gossip())
+	standby := c.startCoordinator("127.0.0.1:0", "127.0.0.1:0", "--join", c.gossipAddress())
 	c.waitForLog(standby, "another coordinator leads")
 	c.coordinator.Signal(syscall.SIGTERM)
 	c.waitForLog(standby, "this coordinator leads")
 	useCoordinator(standby)
 	for _, name := range names {
-		c.attached(name)
+		c.awaitWorkerReady(name)
 	}
 	streamAdvances()
 
 	for _, name := range names {
 		c.write("gates/new-"+name, "")
-		startWorker(millrace, "new-"+name, "--label", "release=new")
+		startWorker(millraceBinary, "new-"+name, "--label", "release=new")
 		c.members[name].Signal(syscall.SIGTERM)
 		c.eventually(name+" drains", func() bool { return c.workerState(name) != "ready" })
 		c.write("gates/"+name, "")
-		c.exits(c.members[name], 0)
+		c.awaitExit(c.members[name], 0)
 		streamAdvances()
 	}
-	if id := c.begin(job...); id != running {
+	if id := c.submitAsync(job...); id != running {
 		t.Errorf("the key of job %s now names job %s", running, id)
 	}
 	c.write("gates/end", "")
 	for _, id := range []string{running, queued} {
-		c.ends(id, "done")
-		c.done(c.run("result", id), text)
+		c.awaitJobEnd(id, "done")
+		c.wantSuccess(c.run("result", id), text)
 		if read := c.job(id).GetStats().GetCounters().GetRecordsIn(); int(read) != len(items) {
 			t.Errorf("job %s read %d records, want %d", id, read, len(items))
 		}
@@ -108,16 +108,16 @@ func TestUpgrade(t *testing.T) {
 }
 
 // The new version retries a local job from the old version's journal and plan, and repeats only the failed item.
-func TestUpgradeBeforeARetry(t *testing.T) {
-	w := parallel(t, map[string]string{"a": "old\n"})
+func TestUpgrade_RetriesRunFromOldJournal(t *testing.T) {
+	w := newParallelEnv(t, map[string]string{"a": "old\n"})
 	if got := w.runOld("run", "--store", "store", "-o", "out/", "--command", "cat {}", ":::", "a", "b"); got.status == 0 {
 		t.Fatalf("the job should fail for the missing file: %+v", got)
 	}
 	w.write("a", "repeated\n")
 	w.write("b", "new\n")
-	ids := slices.DeleteFunc(w.list("store/runs"), func(name string) bool { return name == "index" })
-	w.done(w.run(append([]string{"retry", "--store", "store"}, ids...)...), "")
-	if got, want := w.parts("out"), []string{"new", "old"}; !slices.Equal(got, want) {
+	ids := slices.DeleteFunc(w.listFolder("store/runs"), func(name string) bool { return name == "index" })
+	w.wantSuccess(w.run(append([]string{"retry", "--store", "store"}, ids...)...), "")
+	if got, want := w.readPartWords("out"), []string{"new", "old"}; !slices.Equal(got, want) {
 		t.Errorf("the output contains %q, want %q", got, want)
 	}
 }

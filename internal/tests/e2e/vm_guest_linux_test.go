@@ -50,7 +50,7 @@ func bootGuests(t *testing.T, image string, names ...string) (guests []*guest) {
 // runOnHost runs a script outside the guests, and stops the test if a command fails.
 func runOnHost(t *testing.T, script string, args ...string) {
 	t.Helper()
-	cmd := harness.Command(t, patience, "bash", append([]string{"-ec", script, "bash"}, args...)...)
+	cmd := harness.Command(t, defaultWaitTimeout, "bash", append([]string{"-ec", script, "bash"}, args...)...)
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("%s: %v\n%s", script, err, out)
 	}
@@ -86,7 +86,7 @@ func shutDown(t *testing.T, guests ...*guest) {
 		g.run(t, "root", "systemctl poweroff", nil) // the connection may break before the command returns
 	}
 	for _, g := range guests {
-		if !harness.Eventually(patience, g.kernel.Exited) {
+		if !harness.Eventually(defaultWaitTimeout, g.kernel.Exited) {
 			t.Fatalf("%s did not shut down:\n%s", g.name, g.kernel.Log)
 		}
 		g.cutPower()
@@ -101,7 +101,7 @@ func (g *guest) connect(t *testing.T, user string) *ssh.Client {
 	}
 
 	config := &ssh.ClientConfig{User: user, HostKeyCallback: ssh.InsecureIgnoreHostKey(), Timeout: time.Second}
-	for deadline := time.Now().Add(patience); ; <-time.After(time.Second) {
+	for deadline := time.Now().Add(defaultWaitTimeout); ; <-time.After(time.Second) {
 		client, err := ssh.Dial("tcp", fmt.Sprintf("10.77.0.1%d:22", g.number), config)
 		if err == nil {
 			g.clients[user] = client
@@ -114,10 +114,10 @@ func (g *guest) connect(t *testing.T, user string) *ssh.Client {
 }
 
 // run runs a shell command in the user's home folder. The status is -1 after a timeout or a broken connection.
-func (g *guest) run(t *testing.T, user, command string, stdin io.Reader) outcome {
+func (g *guest) run(t *testing.T, user, command string, stdin io.Reader) runResult {
 	t.Helper()
 	client := g.connect(t, user)
-	defer time.AfterFunc(patience, func() { client.Close() }).Stop()
+	defer time.AfterFunc(defaultWaitTimeout, func() { client.Close() }).Stop()
 	session, err := client.NewSession()
 	must.OK(t, err)
 	defer session.Close()
@@ -128,7 +128,7 @@ func (g *guest) run(t *testing.T, user, command string, stdin io.Reader) outcome
 	session.Stderr = &stderr
 	err = session.Run(command)
 
-	got := outcome{stdout: stdout.String(), stderr: stderr.String()}
+	got := runResult{stdout: stdout.String(), stderr: stderr.String()}
 	if exit, ok := errors.AsType[*ssh.ExitError](err); ok {
 		got.status = exit.ExitStatus()
 	} else if err != nil {

@@ -12,16 +12,16 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-var vmImage = flag.String("vm-image", "", "the disk that scripts/hosts/vm-image has built, for TestVM")
+var vmImage = flag.String("vm-image", "", "the disk that scripts/hosts/vm-image has built, for TestVM_InstalledClusterSurvivesHostFaults")
 
 // installation is the cluster that docs/guides/install.md sets up. Each worker has one core, and therefore one slot.
 type installation struct {
 	head, node1, node2 *guest
 }
 
-// TestVM follows the installation guide on three virtual hosts, and then tests what only real hosts can show.
+// TestVM_InstalledClusterSurvivesHostFaults follows the installation guide on three virtual hosts, and then tests what only real hosts can show.
 // Any selection of the cases can run, but the last ones dismantle the cluster, so their order matters.
-func TestVM(t *testing.T) {
+func TestVM_InstalledClusterSurvivesHostFaults(t *testing.T) {
 	if *vmImage == "" {
 		t.Skip("SKIPPED: make vm runs this test")
 	}
@@ -62,7 +62,7 @@ func buildPackage(t *testing.T, version string) string {
 	dir := t.TempDir()
 	runOnHost(t, `cd ../../..; mkdir "$1/release"; cp -r LICENSE deploy examples "$1/release"
 		strip -o "$1/release/millrace" "$2"; "$2" help --man >"$1/release/millrace.1"
-		DPKG_DEB_COMPRESSOR_TYPE=none scripts/deb "$1/release" $3 amd64 2.28`, dir, millrace, version)
+		DPKG_DEB_COMPRESSOR_TYPE=none scripts/deb "$1/release" $3 amd64 2.28`, dir, millraceBinary, version)
 	return dir + "/millrace_" + version + "_amd64.deb"
 }
 
@@ -75,14 +75,14 @@ func (c installation) followGuide(t *testing.T) {
 		"nodes": {"admin", []*guest{c.node1, c.node2}},
 		"anna":  {"anna", []*guest{c.head}},
 	}
-	for _, step := range readGuide(t, guides+"install.md") {
+	for _, step := range readGuide(t, guidesDir+"install.md") {
 		t.Logf("%s$ %s", step.machine, step.command)
 		prompt, known := prompts[step.machine]
 		if !known {
 			t.Fatal("unknown prompt")
 		}
 		for _, g := range prompt.guests {
-			must.OK(t, step.check(func() outcome { return g.run(t, prompt.user, step.command, nil) }))
+			must.OK(t, step.check(func() runResult { return g.run(t, prompt.user, step.command, nil) }))
 			if strings.Contains(step.command, ".deb") { // the package starts nothing
 				g.wantOutput(t, "root", "systemctl list-units --no-legend 'millrace*'; ls /var/lib/millrace-pki", "")
 			}
@@ -268,7 +268,7 @@ func (c installation) testStartupCheck(t *testing.T) {
 // The Compose file builds the Dockerfile's last stage, and starts a cluster that is published only on the loopback
 // interface. The installed binary replaces the build stage, and the workers' limit is lowered to the guest's one core.
 func (c installation) testCompose(t *testing.T) {
-	dockerfile := deployed(t, "Dockerfile")
+	dockerfile := readDeployFile(t, "Dockerfile")
 	lastStage := dockerfile[strings.LastIndex(dockerfile, "\nFROM "):]
 	c.node2.mustRun(t, "root", `systemctl start docker; docker import base-image.tar `+strings.Fields(lastStage)[1]+`
 		mkdir checkout /srv/compose; cp -r /usr/share/doc/millrace/deploy /usr/bin/millrace checkout
@@ -300,7 +300,7 @@ func (c installation) testRemoval(t *testing.T) {
 	c.head.mustRun(t, "root", "cp /usr/bin/millrace /usr/local/bin; cp -r /usr/share/doc/millrace/deploy .; apt purge -y millrace")
 	c.head.wantOutput(t, "root", "pgrep --uid millrace || true; find /etc -name '*millrace*'", "")
 
-	guide := must.Get(os.ReadFile(guides + "install.md"))
+	guide := must.Get(os.ReadFile(guidesDir + "install.md"))
 	manualSteps := regexp.MustCompile("(?s)```sh\n(.*?)```").FindSubmatch(guide)[1]
 	c.head.mustRun(t, "root", "cd deploy/systemd\n"+string(manualSteps)+"systemctl enable --now millrace-coordinator")
 	c.head.wantOutput(t, "anna", listJobs, jobs)

@@ -30,7 +30,7 @@
 //   - Of two jobs that continue from the same bookmark marker, at most one commits. stopped_bookmarks.
 //   - A new driver can take over from one that froze inside a transaction, and gets the last committed offsets.
 //     frozen_driver.
-//   - A stream writes each row once, while workers and the database are killed. TestStreamsAreExact.
+//   - A stream writes each row once, while workers and the database are killed. TestStream_DeliversExactlyOnceUnderRandomFaults.
 //
 // After a crash:
 //

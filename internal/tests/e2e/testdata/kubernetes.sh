@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# kubernetes.sh CHECKOUT: the steps of TestPoolOnKubernetes. It runs under scripts/hosts/kube-try, with
+# kubernetes.sh CHECKOUT: the steps of TestPool_KubernetesCompletesLifecycle. It runs under scripts/hosts/kube-try, with
 # millrace and minio on PATH.
 set -euo pipefail
 export XDG_STATE_HOME=$PWD/state

@@ -48,7 +48,9 @@ type ownership struct {
 	isReadOnce bool // the job's result can be read only once
 }
 
-func ownershipFromSettings(s *facts.Settings) ownership { return ownership{s.User, s.Groups, s.Once} }
+func ownershipFromSettings(s *facts.JobSettings) ownership {
+	return ownership{s.User, s.Groups, s.ReadOnce}
+}
 
 // allows reports whether the caller may perform an action on a job. Without TLS, every caller may.
 func (a Access) allows(ctx context.Context, owner ownership, act jobAction) bool {

@@ -64,10 +64,10 @@ func (c *Coordinator) authorizePartner(ctx context.Context, op remote.Op, object
 // authorizeObject does for a read from the store.
 func (c *Coordinator) authorizeShuffleRead(ctx context.Context, r *workpb.CheckReaderRequest) error {
 	lease := r.GetLease()
-	if err := c.config.Bans.Check(identity.Peer{Name: r.GetCertificate(), Token: r.GetToken()}); err != nil {
+	if err := c.config.Bans.Check(identity.Peer{Name: r.GetCertificateName(), Token: r.GetTokenName()}); err != nil {
 		return err
 	}
-	if !(leaseSigner{c.config.LeaseKeys, r.GetCertificate(), lease.GetWorker()}).hasValidSignature(lease) {
+	if !(leaseSigner{c.config.LeaseKeys, r.GetCertificateName(), lease.GetWorker()}).hasValidSignature(lease) {
 		return rpc.Errorf(api.Forbidden, "a worker needs a lease with a valid signature to read %s", r.GetName())
 	}
 	l, err := c.requireLeader(ctx)
@@ -120,7 +120,7 @@ func (l *leader) checkLeaseCovers(lease *workpb.LeaseProof, op remote.Op, object
 	// it starts from that job's checkpoint.
 	case op == remote.Read:
 		objectJob := model.JobID(output.JobOf(object))
-		covered = running && (objectJob == batch.Job || objectJob != 0 && uint64(objectJob) == job.Settings.Replaces && job.LatestCheckpoint() == nil)
+		covered = running && (objectJob == batch.Job || objectJob != 0 && uint64(objectJob) == job.Settings.ReplacedJob && job.LatestCheckpoint() == nil)
 	// Log pages may be created even after the job has ended, because the last page arrives late.
 	case op == remote.Create:
 		isOwnFileList := lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN && object == output.FileListName(lease.GetRange(), lease.GetFence())

@@ -18,7 +18,7 @@ func TestAuthorizePartner_CoversOnlyLoggedCopy(t *testing.T) {
 		attach := func(name string) *fakeWorker {
 			f := w.openSession()
 			f.handshake(&workpb.Attach{
-				Protocol: protocol.Version, Worker: name, Session: 1, Slots: 1, Processors: []string{"sql"}, ExchangeAddress: "10.0.0.1:1",
+				ProtocolVersion: protocol.Version, Worker: name, Session: 1, Slots: 1, Processors: []string{"sql"}, ExchangeAddress: "10.0.0.1:1",
 			})
 			return f
 		}

@@ -31,9 +31,9 @@ import (
 type specRef struct {
 	id         model.JobID
 	inlineSpec []byte
-	overflow   *workpb.Overflow // the large fields; nil for a small spec
+	overflow   *workpb.OverflowObject // the large fields; nil for a small spec
 	// settings is replaced by any retry that changes the spec, so it identifies the spec's version.
-	settings *facts.Settings
+	settings *facts.JobSettings
 }
 
 func newSpecRef(j *state.Job) specRef {
@@ -56,7 +56,7 @@ func (l *leader) readSpec(ctx context.Context, ref specRef) (*pb.JobSpec, error)
 
 // cachedSecrets are the secrets of one version of a job.
 type cachedSecrets struct {
-	settings *facts.Settings
+	settings *facts.JobSettings
 	secrets  mask.Secrets
 }
 

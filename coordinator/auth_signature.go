@@ -56,7 +56,7 @@ func (s leaseSigner) computeSignature(key []byte, lease leaseRef) []byte {
 	r := lease.GetRange()
 	text := make([]byte, 0, 256)
 	for _, n := range []uint64{
-		f.GetLog(), f.GetTerm(), f.GetLease(), f.GetRequiredFacts(), uint64(lease.GetKind()),
+		f.GetLogId(), f.GetTerm(), f.GetLeaseNumber(), f.GetRequiredFacts(), uint64(lease.GetKind()),
 		r.GetJob(), uint64(r.GetStage()), uint64(r.GetFrom()), uint64(r.GetTo()),
 		uint64(len(s.certificateName)),
 	} {

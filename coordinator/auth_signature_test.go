@@ -30,7 +30,7 @@ func staticLeaseKeys(keys ...string) func() [][]byte {
 func (w *testCoordinator) attachWithLeases(name string, held ...*workpb.HeldLease) *fakeWorker {
 	w.Helper()
 	f := w.openSession()
-	f.handshake(&workpb.Attach{Protocol: protocol.Version, Worker: name, Session: 1, Slots: 4, Processors: []string{"command:*"}, Leases: held})
+	f.handshake(&workpb.Attach{ProtocolVersion: protocol.Version, Worker: name, Session: 1, Slots: 4, Processors: []string{"command:*"}, Leases: held})
 	return f
 }
 
@@ -38,7 +38,7 @@ func TestLeaseSignature_CoversEveryField(t *testing.T) {
 	s := leaseSigner{staticLeaseKeys("key"), "cert", "w1"}
 	lease := s.sign(&workpb.Lease{Fence: &workpb.Fence{}, Range: &pb.Range{}})
 	for i, change := range []*workpb.Lease{
-		{Kind: 1}, {Fence: &workpb.Fence{Log: 1}}, {Fence: &workpb.Fence{Term: 1}}, {Fence: &workpb.Fence{Lease: 1}}, {Fence: &workpb.Fence{RequiredFacts: 1}},
+		{Kind: 1}, {Fence: &workpb.Fence{LogId: 1}}, {Fence: &workpb.Fence{Term: 1}}, {Fence: &workpb.Fence{LeaseNumber: 1}}, {Fence: &workpb.Fence{RequiredFacts: 1}},
 		{Range: &pb.Range{Job: 1}}, {Range: &pb.Range{Stage: 1}}, {Range: &pb.Range{From: 1}}, {Range: &pb.Range{To: 1}},
 	} {
 		if proto.Merge(change, lease); s.hasValidSignature(change) {
@@ -75,11 +75,11 @@ func TestLeaseSignature_OnlyHolderCanReportOutcome(t *testing.T) {
 		defer w.close()
 		thief = w.openSession()
 		thief.handshake(&workpb.Attach{
-			Protocol: protocol.Version, Worker: "thief", Session: 2, Slots: 4,
+			ProtocolVersion: protocol.Version, Worker: "thief", Session: 2, Slots: 4,
 			Leases: []*workpb.HeldLease{newHeldLease(leases[1])}, Outcomes: []*workpb.Outcome{newOutcome(leases[1], "forged")},
 		})
 		honest = w.attachWithLeases("honest", newHeldLease(leases[1]))
-		if len(thief.received.Attached.GetKeep()) != 0 || len(honest.received.Attached.GetKeep()) != 1 {
+		if len(thief.received.Attached.GetLeasesToKeep()) != 0 || len(honest.received.Attached.GetLeasesToKeep()) != 1 {
 			t.Errorf("the thief got %v, and the holder %v", thief.received.Attached, honest.received.Attached)
 		}
 		honest.completeLease(leases[1], "b")
@@ -98,7 +98,7 @@ func TestLeaseSignature_LimitsShuffleReadsToOwnJob(t *testing.T) {
 		w.submitReadOnce("")
 		check := func(job uint64, worker, certificate string) error {
 			return w.c.authorizeShuffleRead(w.ctx, &workpb.CheckReaderRequest{
-				Name: output.StagePrefix(job, 1) + "x", Certificate: certificate,
+				Name: output.StagePrefix(job, 1) + "x", CertificateName: certificate,
 				Lease: &workpb.LeaseProof{Worker: worker, Fence: lease.Fence, Kind: lease.Kind, Range: lease.Range},
 			})
 		}
@@ -137,10 +137,10 @@ func TestDeadLetters_RepeatedOutcomeIsAccepted(t *testing.T) {
 		f.sendCredit(2)
 		f.reportPlan(newPlan(2))
 		o := newOutcome(f.nextGrant(), "small")
-		o.Letters = &workpb.Output{Records: 1, Object: output.Name(output.Letters(o.Range), o.Fence)}
+		o.DeadLetters = &workpb.Output{Records: 1, Object: output.Name(output.Letters(o.Range), o.Fence)}
 		for range 2 {
 			f.report(o)
-			if refused := f.nextAck().GetRefused(); refused != "" {
+			if refused := f.nextAck().GetRefusalReason(); refused != "" {
 				t.Errorf("the outcome was refused: %s", refused)
 			}
 		}
@@ -150,7 +150,7 @@ func TestDeadLetters_RepeatedOutcomeIsAccepted(t *testing.T) {
 func TestAttach_AcceptsRestartWithClockSetBack(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		startedAt := func(clock uint64) *workpb.Attach {
-			return &workpb.Attach{Protocol: protocol.Version, Worker: "w1", Incarnation: clock, Session: clock + 1, Slots: 1}
+			return &workpb.Attach{ProtocolVersion: protocol.Version, Worker: "w1", Incarnation: clock, Session: clock + 1, Slots: 1}
 		}
 		first, twin := w.openSession(), w.openSession()
 		first.handshake(startedAt(3000))
@@ -170,7 +170,7 @@ func TestAttach_RefusedSessionCannotDrainWorker(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		w.attach("w1", 1)
 		thief := w.openSession()
-		thief.send(&workpb.SessionRequest{Attach: &workpb.Attach{Protocol: protocol.Version, Worker: "w1", Session: 1, Slots: 1}, Drain: true})
+		thief.send(&workpb.SessionRequest{Attach: &workpb.Attach{ProtocolVersion: protocol.Version, Worker: "w1", Session: 1, Slots: 1}, IsDraining: true})
 		w.wantError("a session with the same number", thief.awaitSessionEnd(), api.Stale)
 		if got := w.workers()["w1"].GetState(); got != pb.WorkerState_WORKER_STATE_READY {
 			t.Errorf("got the worker state %v, want READY", got)

@@ -41,7 +41,7 @@ func (w *testCoordinator) openSession() *fakeWorker {
 func (w *testCoordinator) attach(name string, session uint64) *fakeWorker {
 	w.Helper()
 	f := w.openSession()
-	f.handshake(&workpb.Attach{Protocol: protocol.Version, Worker: name, Session: session, Slots: 4096, MemoryBytes: 1 << 30, Processors: []string{"sql", "command:*"}})
+	f.handshake(&workpb.Attach{ProtocolVersion: protocol.Version, Worker: name, Session: session, Slots: 4096, MemoryBytes: 1 << 30, Processors: []string{"sql", "command:*"}})
 	return f
 }
 
@@ -78,9 +78,9 @@ func (f *fakeWorker) receiveUntil(enough func() bool) {
 // and waits for the answer.
 func (f *fakeWorker) catchUp() {
 	f.Helper()
-	sequence := f.received.Heartbeat + 1
+	sequence := f.received.AckedHeartbeat + 1
 	f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: sequence}})
-	f.receiveUntil(func() bool { return f.received.Heartbeat >= sequence })
+	f.receiveUntil(func() bool { return f.received.AckedHeartbeat >= sequence })
 }
 
 // record adds a message's orders to the field received.
@@ -89,16 +89,16 @@ func (f *fakeWorker) record(m *workpb.SessionResponse) {
 		f.received.Attached = m.Attached
 	}
 	f.received.StoreProbe += m.StoreProbe
-	for _, j := range m.Jobs {
+	for _, j := range m.JobContexts {
 		if f.contexts[j.GetDigest()] != nil {
 			f.Errorf("context %.8s was sent twice", j.GetDigest())
 		}
 		f.contexts[j.GetDigest()] = j
 	}
 	if m.Drain {
-		f.received.Drain, f.received.DrainWithin = true, m.DrainWithin
+		f.received.Drain, f.received.DrainTimeout = true, m.DrainTimeout
 	}
-	f.received.Heartbeat = max(f.received.Heartbeat, m.Heartbeat)
+	f.received.AckedHeartbeat = max(f.received.AckedHeartbeat, m.AckedHeartbeat)
 	f.received.Grants = append(f.received.Grants, m.Grants...)
 	f.received.Acks = append(f.received.Acks, m.Acks...)
 	f.received.Revokes = append(f.received.Revokes, m.Revokes...)
@@ -112,7 +112,7 @@ func (f *fakeWorker) nextGrant() *workpb.Lease {
 	f.receiveUntil(func() bool { return len(f.received.Grants) > 0 })
 	l := f.received.Grants[0]
 	f.received.Grants = f.received.Grants[1:]
-	if f.contexts[l.GetContext()] == nil {
+	if f.contexts[l.GetContextDigest()] == nil {
 		f.Fatalf("lease %v came before its context", l.GetFence())
 	}
 	return l
@@ -141,8 +141,8 @@ func (f *fakeWorker) nextAck() *workpb.OutcomeAck {
 func (f *fakeWorker) completeLease(l *workpb.Lease, content string) {
 	f.Helper()
 	f.report(newOutcome(l, content))
-	if a := f.nextAck(); a.GetRefused() != "" {
-		f.Fatalf("the outcome was refused: %s", a.GetRefused())
+	if a := f.nextAck(); a.GetRefusalReason() != "" {
+		f.Fatalf("the outcome was refused: %s", a.GetRefusalReason())
 	}
 }
 
@@ -160,7 +160,7 @@ func newOutcome(l *workpb.Lease, content string) *workpb.Outcome {
 	}
 	if content != "" {
 		o.Output = &workpb.Output{
-			Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: int64(len(content)), Records: 1, Count: 1, Data: encodeFrames(content),
+			Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: int64(len(content)), Records: 1, BatchCount: 1, InlineData: encodeFrames(content),
 		}
 	}
 	return o
@@ -181,8 +181,8 @@ func (f *fakeWorker) storedOutcome(l *workpb.Lease, content string) *workpb.Outc
 	f.Helper()
 	o := newOutcome(l, content)
 	name := output.Name(l.GetRange(), l.GetFence())
-	must.OK(f, f.store.Create(f.ctx, name, bytes.NewReader(o.Output.Data)))
-	o.Output.Object, o.Output.ObjectBytes, o.Output.Data = name, int64(len(o.Output.Data)), nil
+	must.OK(f, f.store.Create(f.ctx, name, bytes.NewReader(o.Output.InlineData)))
+	o.Output.Object, o.Output.ObjectBytes, o.Output.InlineData = name, int64(len(o.Output.InlineData)), nil
 	return o
 }
 
@@ -196,8 +196,8 @@ func (f *fakeWorker) reportPlan(p *workpb.Plan) {
 	o := newOutcome(l, "")
 	o.Plan = p
 	f.report(o)
-	if a := f.nextAck(); a.GetRefused() != "" {
-		f.Fatalf("the plan was refused: %s", a.GetRefused())
+	if a := f.nextAck(); a.GetRefusalReason() != "" {
+		f.Fatalf("the plan was refused: %s", a.GetRefusalReason())
 	}
 }
 

@@ -36,7 +36,7 @@ func (w *testCoordinator) gossipWorkerState(o gossip.State) {
 
 func TestDeadWorker_IsListedOnlyAfterUnplannedExit(t *testing.T) {
 	drain := func(f *fakeWorker) {
-		f.send(&workpb.SessionRequest{Drain: true})
+		f.send(&workpb.SessionRequest{IsDraining: true})
 		synctest.Wait()
 	}
 	startBatch := func(w *testCoordinator, f *fakeWorker) {

@@ -106,7 +106,7 @@ func (in *inspectCall) buildOverview() *pb.Overview {
 
 // streamLag returns a stream's lag and its latency target. Both are 0 for other jobs.
 func (in *inspectCall) streamLag(j *state.Job) (lag, target time.Duration) {
-	if !j.Settings.Stream {
+	if !j.Settings.IsStream {
 		return 0, 0
 	}
 	view, _ := in.buildJobView(j.ID) // can't fail: the job exists

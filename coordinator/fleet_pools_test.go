@@ -58,7 +58,7 @@ func TestDrainWorkers_LostAttemptsAppearInJobNotes(t *testing.T) {
 		id := w.submitReadOnce("").GetId()
 		f.sendCredit(1)
 		x := f.nextGrant()
-		f.send(&workpb.SessionRequest{Drain: true, Outcomes: []*workpb.Outcome{
+		f.send(&workpb.SessionRequest{IsDraining: true, Outcomes: []*workpb.Outcome{
 			{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: pb.OutcomeClass_OUTCOME_CLASS_RETURNED, Elapsed: durationpb.New(time.Second)},
 		}})
 		f.receiveUntil(func() bool { return len(f.received.Acks) > 0 })

@@ -49,7 +49,7 @@ func TestListWorkers_CombinesSessionsAndGossip(t *testing.T) {
 		f.sendCredit(1)
 		f.nextGrant()
 		f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}})
-		f.receiveUntil(func() bool { return f.received.Heartbeat == 1 })
+		f.receiveUntil(func() bool { return f.received.AckedHeartbeat == 1 })
 		w.c.ObserveMember(gossip.Member{Name: "w", Incarnation: 1, Role: gossip.Worker, State: gossip.Alive, Version: "other"})
 		w.c.ObserveMember(gossip.Member{Name: "seen", Incarnation: 9, Role: gossip.Worker, State: gossip.Suspect, Slots: 3, Version: "0.9"})
 		w.c.ObserveMember(gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, State: gossip.Alive})
@@ -110,7 +110,7 @@ func TestLogging_SessionRefusalsAreRateLimited(t *testing.T) {
 				advanceTime(time.Minute)
 			}
 			first.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: uint64(i + 1)}})
-			first.receiveUntil(func() bool { return first.received.Heartbeat == uint64(i+1) })
+			first.receiveUntil(func() bool { return first.received.AckedHeartbeat == uint64(i+1) })
 		}
 	})
 	logged := lines.String()
@@ -197,7 +197,7 @@ func TestWorkerSelector_CordonsUncordonsAndDrainsMatches(t *testing.T) {
 		}
 		for _, f := range []*fakeWorker{a, b} {
 			f.receiveUntil(func() bool { return f.received.Drain })
-			if d := f.received.DrainWithin.AsDuration(); d > 7*time.Second || d < 6*time.Second {
+			if d := f.received.DrainTimeout.AsDuration(); d > 7*time.Second || d < 6*time.Second {
 				t.Errorf("%s got a drain timeout of %v, want 6s to 7s", f.name, d)
 			}
 		}
@@ -302,7 +302,7 @@ func TestLogging_WorkerStateChangesAreLogged(t *testing.T) {
 		must.OK(w, err)
 		_, err = w.client.Uncordon(w.ctx, selectorByName("w"))
 		must.OK(w, err)
-		f.send(&workpb.SessionRequest{Drain: true})
+		f.send(&workpb.SessionRequest{IsDraining: true})
 		synctest.Wait()
 		f.hangUp()
 		synctest.Wait()
@@ -335,7 +335,7 @@ func TestDrainWorkers_DeadlineIsOptionalAndOnlyShrinks(t *testing.T) {
 			_, err := w.client.Drain(w.ctx, selectorByName("w"), within)
 			must.OK(w, err)
 			f.catchUp()
-			return f.received.DrainWithin.AsDuration()
+			return f.received.DrainTimeout.AsDuration()
 		}
 		if got := drain(-1); got != math.MaxInt64 {
 			t.Errorf("by default, the worker has %v, want no deadline", got)

@@ -157,7 +157,7 @@ func newPlan(batches int64) *workpb.Plan {
 		Stages: []*workpb.StagePlan{{
 			Name:   "cat",
 			Input:  workpb.StageInput_STAGE_INPUT_SOURCE,
-			Cut:    &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: batches},
+			Cut:    &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: batches},
 			Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
 		}},
 		ResultFormat:  pb.Format_FORMAT_LINES,

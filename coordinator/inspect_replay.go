@@ -97,7 +97,7 @@ func (r *replayFinder) findBatch(wanted *pb.Range) (*workpb.GetBatchResponse, er
 	// Use a temporary entry and not the leader's cache, because the job may have ended.
 	j := &jobEntry{id: r.job.ID, name: r.jobName}
 	shared, _ := j.buildStageContext(stage, r.job, nil)
-	lease.Context = shared.GetDigest()
+	lease.ContextDigest = shared.GetDigest()
 	return &workpb.GetBatchResponse{Context: shared, Lease: lease}, nil
 }
 
@@ -147,11 +147,11 @@ func (r *replayFinder) failedBatchLease() (*workpb.Lease, error) {
 	}
 	lease := r.buildSyntheticLease(at)
 	size := int64(0)
-	for _, s := range f.Inputs {
+	for _, s := range f.Splits {
 		size += s.To - s.From
 	}
 	if size == int64(at.To-at.From) && r.job.Plan.FileList == nil {
-		lease.Splits = f.Inputs
+		lease.Splits = f.Splits
 	}
 	lease.Kind = f.Kind
 	lease.Batch = f.Batch
@@ -161,7 +161,7 @@ func (r *replayFinder) failedBatchLease() (*workpb.Lease, error) {
 
 // inputStageName returns the name of the stage that produced a failed batch's input. If there are several such stages,
 // it names the first.
-func (r *replayFinder) inputStageName(f *facts.Fault) string {
+func (r *replayFinder) inputStageName(f *facts.JobFailure) string {
 	stage := int(f.Range.Stage)
 	if f.Kind != model.KindMerge {
 		if first := model.StageReads(r.job.Plan, stage)[0].Stages; len(first) > 0 {
@@ -180,14 +180,14 @@ func (r *replayFinder) buildSyntheticLease(at model.Range) *workpb.Lease {
 	}
 	timeout := r.job.StepLimits().OfBatches(r.job.StagePlan(at.Stage)).GetTimeout()
 	return &workpb.Lease{
-		Fence:   &workpb.Fence{},
-		Kind:    model.KindProcess,
-		Range:   at.Proto(),
-		Batch:   1,
-		Attempt: 1,
-		Slots:   1,
-		MaySkip: skip,
-		Timeout: timeout,
+		Fence:            &workpb.Fence{},
+		Kind:             model.KindProcess,
+		Range:            at.Proto(),
+		Batch:            1,
+		Attempt:          1,
+		Slots:            1,
+		DeadLetterBudget: skip,
+		Timeout:          timeout,
 	}
 }
 

@@ -66,7 +66,7 @@ func TestInspect_FlagsLaggingStream(t *testing.T) {
 			s.Source, s.Follow, s.Sink = &pb.Source{Files: []string{"/in"}}, &pb.Follow{}, &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}
 		}).Id
 		p := newPlan(9)
-		p.Stages[0].Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}
+		p.Stages[0].Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}
 		f.sendCredit(2)
 		f.reportPlan(p)
 		lease := f.nextGrant()

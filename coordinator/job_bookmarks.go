@@ -138,13 +138,13 @@ func leaseCoversBookmark(job *state.Job, stage int, op remote.Op, object string)
 	switch {
 	case job.PlanOnly:
 		return reads
-	case job.Settings.Identity.GetBookmark() == 0, stage >= len(job.Stages):
+	case job.Settings.Identity.GetBookmarkHash() == 0, stage >= len(job.Stages):
 		return false
 	case stage == 0:
 		return true
 	case bookmark.IDOf(object) != job.Plan.GetBookmark().GetMarker().GetId():
 		return false
-	case job.Settings.Stream || job.StagePlan(stage).Commits:
+	case job.Settings.IsStream || job.StagePlan(stage).Commits:
 		return true
 	}
 	return reads || op == remote.Create && bookmark.IsData(object)

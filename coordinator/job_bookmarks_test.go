@@ -115,7 +115,7 @@ func TestIncremental_ContinuesUnfinishedJobWithNewEnv(t *testing.T) {
 		second := w.submitKept("", withIncremental, withTokenProgram("new-token"), func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(1)} })
 		f.sendCredit(3)
 		rest := f.nextGrant()
-		token := f.contexts[rest.Context].Spec.Stages[0].CommandOptions.Env["TOKEN"]
+		token := f.contexts[rest.ContextDigest].Spec.Stages[0].CommandOptions.Env["TOKEN"]
 		if second.EarlierJob != first.Id || rest.Range.From != 1 || token != "new-token" {
 			t.Fatalf("the job waits for %q, and %v runs with %s", second.EarlierJob, rest.Range, token)
 		}

@@ -121,7 +121,7 @@ func (j *jobEntry) cachedStageContext(stage int, sj, replaced *state.Job) *workp
 	c, body := j.buildStageContext(stage, sj, replaced)
 	// Store the encoded body as unknown fields, which protobuf sends without encoding them again.
 	if len(body) <= maxPreEncodedContextBytes {
-		c = &workpb.JobContext{Job: c.Job, Digest: c.Digest, Trace: c.Trace}
+		c = &workpb.JobContext{Job: c.Job, Digest: c.Digest, TraceParent: c.TraceParent}
 		c.ProtoReflect().SetUnknown(body)
 	}
 	j.contextsByStage[stage] = c
@@ -137,22 +137,22 @@ func (j *jobEntry) buildStageContext(stage int, sj, replaced *state.Job) (c *wor
 	}
 	j.cacheUploads(sj)
 	c = &workpb.JobContext{
-		Job:      uint64(j.id),
-		JobId:    j.name,
-		Spec:     j.spec,
-		PlanOnly: sj.PlanOnly,
-		Uploads:  j.uploads,
-		Retry:    sj.RetryNumber(),
+		Job:         uint64(j.id),
+		JobId:       j.name,
+		Spec:        j.spec,
+		PlanOnly:    sj.PlanOnly,
+		Uploads:     j.uploads,
+		RetryNumber: sj.RetryNumber(),
 	}
-	c.Repair = sj.OutputRepairMode()
-	c.Commits = sj.OutputCommits
+	c.RepairMode = sj.OutputRepairMode()
+	c.EarlierCommits = sj.OutputCommits
 	if retrySkipsCommittedFiles(sj, j.spec) {
 		c.Spec = specWithSkipExisting(j.spec)
 	}
 	c.Overflow = sj.SpecOverflow()
 	c.User = sj.Settings.User
-	if first := sj.Settings.Writer; first != 0 {
-		c.Writer = j.jobIDs.format(model.JobID(first))
+	if first := sj.Settings.WriterJob; first != 0 {
+		c.WriterId = j.jobIDs.format(model.JobID(first))
 	}
 	if limits := sj.Settings.PlannedLimits; limits != nil && (stage == 0 || sj.StagePlan(stage).Replans) {
 		c.Spec = model.ShallowCopy(c.Spec)
@@ -164,19 +164,19 @@ func (j *jobEntry) buildStageContext(stage int, sj, replaced *state.Job) (c *wor
 	}
 	if stage == 0 {
 		c.Plan = inheritedPlan(sj, replaced)
-		c.PlainFunctions = sj.Settings.PlainFunctions
+		c.NoAsyncFunctions = sj.Settings.NoAsyncFunctions
 		c.Widenings = sj.TypeWideningFailure.GetWidenings()
 		c.Groups = slices.DeleteFunc(slices.Clone(sj.Settings.Groups), func(name string) bool { return !utf8.ValidString(name) })
 		// A retry uses a file list only if the first plan did, so that the two plans can be compared.
-		c.MayListFiles = sj.Plan == nil || sj.Plan.FileList != nil
+		c.MayUseFileList = sj.Plan == nil || sj.Plan.FileList != nil
 	} else {
 		c.Plan = wire.CopyPlanWithoutInputs(sj.Plan, nil)
 		c.Stage = sj.StagePlan(stage)
-		c.Retriable = c.Stage.GetCommits() && sj.CanRetryDeadLetters()
+		c.IsRetriable = c.Stage.GetCommits() && sj.CanRetryDeadLetters()
 	}
 	if c.Stage.GetCommits() {
-		c.Incomplete = sj.IsResultIncomplete()
-		c.LeftOut = sj.BookmarkOmissions()
+		c.IsIncomplete = sj.IsResultIncomplete()
+		c.OmittedRecords = sj.BookmarkOmissions()
 	}
 	// If the bookmark records the values of earlier runs, stage 1 of a retried job checks the files that hold
 	// these values.
@@ -193,7 +193,7 @@ func (j *jobEntry) buildStageContext(stage int, sj, replaced *state.Job) (c *wor
 	body = model.MustMarshal(c)
 	sum := sha256.Sum256(body)
 	c.Digest = hex.EncodeToString(sum[:])
-	c.Trace = j.trace.traceParent
+	c.TraceParent = j.trace.traceParent
 	return c, body
 }
 

@@ -22,7 +22,7 @@ import (
 func (w *testCoordinator) attachWithOutcomes(name string, session uint64, outcomes ...*workpb.Outcome) *fakeWorker {
 	f := w.openSession()
 	f.handshake(&workpb.Attach{
-		Protocol: protocol.Version, Worker: name, Session: session, Slots: 4, Processors: []string{"command:*"}, Outcomes: outcomes,
+		ProtocolVersion: protocol.Version, Worker: name, Session: session, Slots: 4, Processors: []string{"command:*"}, Outcomes: outcomes,
 	})
 	return f
 }
@@ -39,7 +39,7 @@ func (f *fakeWorker) reportPlanWithFileList(p *workpb.Plan, change ...func(*work
 	f.Helper()
 	f.sendCredit(1)
 	l := f.nextGrant()
-	if !f.contexts[l.GetContext()].GetMayListFiles() {
+	if !f.contexts[l.GetContextDigest()].GetMayUseFileList() {
 		f.Fatal("the planner may not list its files")
 	}
 	var files []*workpb.Fragment
@@ -89,7 +89,7 @@ func TestFileList_SurvivesCoordinatorRestart(t *testing.T) {
 		f.nextAck()
 		f.sendCredit(1)
 		last := f.nextGrant()
-		if list := f.contexts[last.GetContext()].GetFileList(); formatSplits(last) != "[1000  0-10][1499  0-10]" || list.GetObject() != object || list.GetLayout() != nil {
+		if list := f.contexts[last.GetContextDigest()].GetFileList(); formatSplits(last) != "[1000  0-10][1499  0-10]" || list.GetObject() != object || list.GetLayout() != nil {
 			t.Errorf("the last batch reads %s of %v", formatSplits(last), list)
 		}
 		f.completeLease(last, "c")
@@ -179,7 +179,7 @@ func TestFileList_LaterScanReadsOnlyItsFiles(t *testing.T) {
 			f.sendCredit(1)
 			l := f.nextGrant()
 			got := fmt.Sprint(l.GetRange().GetStage(), l.GetRange().GetFrom(), " ", formatSplits(l))
-			if list := f.contexts[l.GetContext()].GetFileList(); got != want || list.GetObject() != object {
+			if list := f.contexts[l.GetContextDigest()].GetFileList(); got != want || list.GetObject() != object {
 				t.Errorf("the batch is %s of %v, want %s", got, list, want)
 			}
 			return l

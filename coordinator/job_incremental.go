@@ -52,7 +52,7 @@ func (l *leader) prepareIncrementalRetry(ctx context.Context, e ledger.JobSubmit
 		return nil, nil
 	// Don't continue the earlier job if it would need changed programs, because the client uploads them only to
 	// the new job.
-	case err != nil, retry.Revision.GetUploading():
+	case err != nil, retry.Revision.GetAwaitsUploads():
 		return nil, err
 	}
 	return callWhenRetryReady(ctx, l, retry, func(*state.Job) (*preparedRetry, error) { return retry, nil })
@@ -66,7 +66,7 @@ func (l *leader) isRetryUpToDate(retry *preparedRetry) bool {
 
 // addEarlierJobToView checks whether a job continues an earlier job. If so, it describes the earlier job in the view.
 func (l *leader) addEarlierJobToView(view *pb.Job, sj *state.Job) {
-	id := model.JobID(sj.Settings.Earlier)
+	id := model.JobID(sj.Settings.ContinuedJob)
 	if id == 0 {
 		return
 	}

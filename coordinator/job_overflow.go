@@ -29,7 +29,7 @@ func (l *leader) storeLargeSpec(ctx context.Context, id model.JobID, encoded []b
 }
 
 // writeOverflow writes an encoded message to the store, as an overflow object of a job.
-func (l *leader) writeOverflow(ctx context.Context, id model.JobID, prefix string, encoded []byte) (*workpb.Overflow, error) {
+func (l *leader) writeOverflow(ctx context.Context, id model.JobID, prefix string, encoded []byte) (*workpb.OverflowObject, error) {
 	stored, err := overflow.Write(ctx, l.c.config.Store, prefix, encoded)
 	// If the job was forgotten meanwhile, repeat its cleanup, which may have run before this object existed.
 	l.enqueueUncancellable(func() {
@@ -43,7 +43,7 @@ func (l *leader) writeOverflow(ctx context.Context, id model.JobID, prefix strin
 // offloadLargeFields moves the large contexts and input lists of a message into the store. It runs outside the owner
 // goroutine. If the store fails or is slow, the data stays in the message.
 func (l *leader) offloadLargeFields(ctx context.Context, m *workpb.SessionResponse) {
-	write := func(job uint64, prefix string, fields proto.Message) *workpb.Overflow {
+	write := func(job uint64, prefix string, fields proto.Message) *workpb.OverflowObject {
 		// Keep the timeout short, because the answers to heartbeats wait behind this message.
 		ctx, cancel := context.WithTimeout(ctx, l.c.config.LeaseDuration/4)
 		defer cancel()
@@ -53,7 +53,7 @@ func (l *leader) offloadLargeFields(ctx context.Context, m *workpb.SessionRespon
 		}
 		return stored
 	}
-	for i, c := range m.GetJobs() {
+	for i, c := range m.GetJobContexts() {
 		if proto.Size(c) <= overflow.InlineBytes {
 			continue
 		}
@@ -61,23 +61,23 @@ func (l *leader) offloadLargeFields(ctx context.Context, m *workpb.SessionRespon
 			// Keep these fields in the message. The worker needs them to find the stored context, to spare the
 			// kept processes that the job might reuse, to recognize a stream during a drain, and to clean up after
 			// the job.
-			m.Jobs[i] = &workpb.JobContext{
-				Digest: c.GetDigest(), Job: c.GetJob(), JobId: c.GetJobId(), Retry: c.GetRetry(), Trace: c.GetTrace(),
+			m.JobContexts[i] = &workpb.JobContext{
+				Digest: c.GetDigest(), Job: c.GetJob(), JobId: c.GetJobId(), RetryNumber: c.GetRetryNumber(), TraceParent: c.GetTraceParent(),
 				User: c.GetUser(), Overflow: stored,
 				Spec: &pb.JobSpec{Sink: c.GetSpec().GetSink(), KeepWarm: c.GetSpec().GetKeepWarm(), Follow: c.GetSpec().GetFollow()},
 			}
 		}
 	}
 	for _, lease := range m.GetGrants() {
-		if len(lease.GetInputs())+len(lease.GetTables()) == 0 || proto.Size(lease) <= overflow.InlineBytes {
+		if len(lease.GetInputs())+len(lease.GetTableOutputs()) == 0 || proto.Size(lease) <= overflow.InlineBytes {
 			continue
 		}
 		job := lease.GetRange().GetJob()
 		stage := int(lease.GetRange().GetStage())
-		lease.Overflow = write(job, output.StagePrefix(job, stage), &workpb.Lease{Inputs: lease.Inputs, Tables: lease.Tables})
+		lease.Overflow = write(job, output.StagePrefix(job, stage), &workpb.Lease{Inputs: lease.Inputs, TableOutputs: lease.TableOutputs})
 		if lease.Overflow != nil {
 			lease.Inputs = nil
-			lease.Tables = nil
+			lease.TableOutputs = nil
 		}
 	}
 }

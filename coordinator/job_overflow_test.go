@@ -28,7 +28,7 @@ import (
 // message that the worker has received was small.
 func (f *fakeWorker) loadFullContext(l *workpb.Lease) *workpb.JobContext {
 	f.Helper()
-	sent := f.contexts[l.GetContext()]
+	sent := f.contexts[l.GetContextDigest()]
 	if size := proto.Size(sent); size > 1<<10 {
 		f.Errorf("the context has %d bytes", size)
 	}
@@ -53,7 +53,7 @@ func TestOverflow_LargeContextIsNotPreEncoded(t *testing.T) {
 	for _, limit := range []int{maxPreEncodedContextBytes, overflow.InlineBytes} {
 		// Try a range of sizes below the limit, because the digest and other fields add to the size.
 		for size := limit - 200; size <= limit; size += 20 {
-			sj := &state.Job{Settings: &facts.Settings{}, EncodedSpec: model.MustMarshal(&pb.JobSpec{Name: strings.Repeat("n", size)})}
+			sj := &state.Job{Settings: &facts.JobSettings{}, EncodedSpec: model.MustMarshal(&pb.JobSpec{Name: strings.Repeat("n", size)})}
 			c := (&jobEntry{id: 1, name: "j"}).cachedStageContext(0, sj, nil)
 			if proto.Size(c) > overflow.InlineBytes && c.GetSpec() == nil {
 				t.Fatalf("a context of %d bytes is encoded: keep maxEncodedContext well below overflow.InlineBytes", proto.Size(c))
@@ -167,7 +167,7 @@ func TestOverflow_LargeLeaseInputsGoToStore(t *testing.T) {
 			l, err := overflow.NewReader(s).Lease(w.ctx, sent)
 			must.OK(w, err)
 			for _, input := range l.GetInputs() {
-				got = append(got, input.GetData()...)
+				got = append(got, input.GetInlineData()...)
 			}
 			if size := proto.Size(sent); !slices.Equal(got, want) || size < 1<<10 != stored {
 				t.Errorf("%s: a lease of %d bytes has %d bytes of input, want %d", name, size, len(got), len(want))

@@ -62,11 +62,11 @@ func TestJobRestart_ReaderSeesOnlySecondRun(t *testing.T) {
 		f.nextAck()
 		f.requestWidening(first[1], zipToTextWidening)
 		f.receiveUntil(func() bool { return len(f.received.Grants) > 0 })
-		if got := f.contexts[f.received.Grants[0].GetContext()].GetWidenings(); len(got) != 1 || got[0].GetWider() != "VARCHAR" {
+		if got := f.contexts[f.received.Grants[0].GetContextDigest()].GetWidenings(); len(got) != 1 || got[0].GetWider() != "VARCHAR" {
 			t.Errorf("the planner got the widenings %v, want one to VARCHAR", got)
 		}
 		for _, l := range plan("VARCHAR") {
-			if typ := f.contexts[l.GetContext()].GetPlan().GetResultColumns()[0].GetType(); typ != "VARCHAR" || l.GetMayRestart() {
+			if typ := f.contexts[l.GetContextDigest()].GetPlan().GetResultColumns()[0].GetType(); typ != "VARCHAR" || l.GetMayRestart() {
 				t.Errorf("a lease of the second run has the type %s, and may_restart %v", typ, l.GetMayRestart())
 			}
 			f.completeLease(l, "partial")
@@ -89,7 +89,7 @@ func TestJobRestart_ReaderSeesOnlySecondRun(t *testing.T) {
 func TestJobRestart_RereadingClientGetsStaleError(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attachWithCredit()
-		job, err := w.client.Submit(w.ctx, newSpec(withSQLOnly), "", api.ReadOnce(), jobspec.WithClientOptions(&workpb.ClientOptions{Rereads: true}))
+		job, err := w.client.Submit(w.ctx, newSpec(withSQLOnly), "", api.ReadOnce(), jobspec.WithClientOptions(&workpb.ClientOptions{CanReread: true}))
 		must.OK(w, err)
 		f.reportPlan(planWithColumnType("BIGINT"))
 		first := f.nextGrants(2)

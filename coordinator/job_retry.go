@@ -97,7 +97,7 @@ func (l *leader) resolveExistingKey(e ledger.JobSubmitted) (*pb.SubmitJobRespons
 
 	job.Key = e.Key
 	request := retries.ByKey
-	if isResend || e.Settings.Stream {
+	if isResend || e.Settings.IsStream {
 		request = retries.ByResend
 	}
 	if e.IsTemporaryKey && key.IsTemporary { // a request ID keeps no identity, and its hash has been compared
@@ -239,7 +239,7 @@ func (l *leader) buildRetryResponse(sj *state.Job, retry *preparedRetry) (*pb.Re
 // checkResultReplaceable refuses a retry if it would have to replace results that can't be withdrawn, such as messages in a
 // topic. The planner makes the remaining checks, which need access to the destination.
 func checkResultReplaceable(sj *state.Job) error {
-	if !sj.CanReopen() || sj.OutputRepairMode() != workpb.Repair_REPAIR_REPLACE {
+	if !sj.CanReopen() || sj.OutputRepairMode() != workpb.RepairMode_REPAIR_MODE_REPLACE {
 		return nil
 	}
 	var obstacle string
@@ -297,7 +297,7 @@ func specWithSkipExisting(spec *pb.JobSpec) *pb.JobSpec {
 
 // keepsUncommittedFiles reports whether an ended job has uncommitted output files that must be kept for a retry.
 func keepsUncommittedFiles(sj *state.Job) bool {
-	if sj == nil || sj.Settings.Stream {
+	if sj == nil || sj.Settings.IsStream {
 		return false
 	}
 	return (sj.SuspendedRetry != nil || sj.IsResumable && sj.HasReusableProgress()) && wire.HasExternalOutput(sj.EncodedSpec)

@@ -32,7 +32,7 @@ type preparedRetry struct {
 
 	// The state of the job when the change was prepared.
 	requiredFacts uint64
-	settings      *facts.Settings
+	settings      *facts.JobSettings
 	stages        []*workpb.StagePlan
 	wasJobLive    bool
 	keepsPlan     bool // the job ended with finished batches
@@ -79,7 +79,7 @@ func (l *leader) prepareRetry(ctx context.Context, id model.JobID, r *pb.RetryJo
 	}
 	retry.changedCodeFiles = slices.Compact(slices.Sorted(slices.Values(append(replaced, changedPythonModules(old.Spec, spec)...))))
 	retry.Revision, retry.encodedLargeFields = wire.BuildJobRevision(retry.settings, spec, files)
-	retry.Revision.Uploading = addsFiles || retry.lacksUploads
+	retry.Revision.AwaitsUploads = addsFiles || retry.lacksUploads
 	s := retry.Revision.Settings
 	s.FormerSecrets = mergeFormerSecrets(s.FormerSecrets, old.Spec, spec)
 	if !retry.keepsPlan {

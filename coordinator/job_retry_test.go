@@ -87,7 +87,7 @@ func TestRetryJob_AppliesChangesToUnfinishedBatches(t *testing.T) {
 		objects := store.NewMemory()
 		withCoordinator(t, Config{Store: objects}, func(w *testCoordinator) {
 			f, job, p := w.attach("w1", 1), w.submitKept("k", withTokenProgram("old-token")), newPlan(2)
-			p.Stages[0].Calls = &workpb.Calls{Positions: 1, Retries: 3}
+			p.Stages[0].Calls = &workpb.CallTraits{Positions: 1, Retries: 3}
 			f.sendCredit(2)
 			f.reportPlan(p)
 			f.completeLease(f.nextGrant(), "x")
@@ -101,7 +101,7 @@ func TestRetryJob_AppliesChangesToUnfinishedBatches(t *testing.T) {
 			must.OK(w, err)
 			f.sendCredit(1)
 			lease := f.nextGrant()
-			c, err := overflow.NewReader(objects).Context(w.ctx, f.contexts[lease.GetContext()])
+			c, err := overflow.NewReader(objects).Context(w.ctx, f.contexts[lease.GetContextDigest()])
 			must.OK(w, err)
 			if lease.Range.From == 0 || lease.Timeout.AsDuration() != time.Hour || c.Stage.Calls.Retries != 7 || c.Spec.Stages[0].CommandOptions.Env["TOKEN"] != token {
 				t.Errorf("the retry has the lease %v in the stage %v, or the old token", lease, c.Stage)

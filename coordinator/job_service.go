@@ -82,7 +82,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	fitsInStore, release := s.c.reserveStoreSpace(proto.Size(r))
 	defer release()
 	submission := wire.BuildSubmittedEvent(r, clientOptions, owner.user, owner.groups...)
-	submission.Settings.Replaces = uint64(replacedID)
+	submission.Settings.ReplacedJob = uint64(replacedID)
 	submission.Settings.RetainBytes = max(submission.Settings.RetainBytes, s.c.config.MaxRetainedResultBytes)
 	largeFields := wire.ExtractSpecOverflow(&submission, r)
 	incrementalRetry, err := l.prepareIncrementalRetry(ctx, submission, r)
@@ -99,7 +99,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	// job still waits for it.
 	if err == nil && mustStoreSpec && response.Existed {
 		mustStoreSpec, err = callLoopWithJob(ctx, l, id, func(sj *state.Job) (bool, error) {
-			return sj.AwaitsUploads && proto.Equal(sj.Settings.Overflow, submission.Settings.Overflow), nil
+			return sj.AwaitsUploads && proto.Equal(sj.Settings.SpecOverflow, submission.Settings.SpecOverflow), nil
 		})
 	}
 	if err == nil && mustStoreSpec {
@@ -172,7 +172,7 @@ func (l *leader) submitToLedger(
 		if err != nil {
 			return nil, err
 		}
-		submission.Settings.Writer = uint64(writer)
+		submission.Settings.WriterJob = uint64(writer)
 		if incrementalRetry != nil && l.isRetryUpToDate(incrementalRetry) {
 			submission.RetryFirst = &incrementalRetry.JobRetried
 			l.getOrCreateJobEntry(incrementalRetry.Job).jobCache = jobCache{}
@@ -213,8 +213,8 @@ func (s *jobService) resolveReplacedJob(ctx context.Context, r *pb.SubmitJobRequ
 
 // firstJobInReplaceChain checks that a new job may replace the job named by s.Replaces. That job may itself be a replacement, so
 // the result is the first job in the chain. The result is 0 if the new job replaces no job.
-func (l *leader) firstJobInReplaceChain(s *facts.Settings) (model.JobID, error) {
-	old := model.JobID(s.Replaces)
+func (l *leader) firstJobInReplaceChain(s *facts.JobSettings) (model.JobID, error) {
+	old := model.JobID(s.ReplacedJob)
 	if old == 0 {
 		return 0, nil
 	}
@@ -224,10 +224,10 @@ func (l *leader) firstJobInReplaceChain(s *facts.Settings) (model.JobID, error) 
 		return 0, l.jobNotFoundError(old)
 	case wire.DecodeSpec(sj.EncodedSpec).GetFollow() == nil:
 		return 0, rpc.Errorf(api.Invalid, "replaces: job %s does not follow its input, so it can't be replaced: submit the new job separately", l.jobIDs.format(old))
-	case !s.Stream:
+	case !s.IsStream:
 		return 0, rpc.Errorf(api.Invalid, "replaces: job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.jobIDs.format(old))
 	}
-	return cmp.Or(model.JobID(sj.Settings.Writer), old), nil
+	return cmp.Or(model.JobID(sj.Settings.WriterJob), old), nil
 }
 
 // checkSubmission validates a submission. The flag inProcessWorker means that the only worker runs in the client's

@@ -21,7 +21,7 @@ func planWithTwoScans(later ...*workpb.StagePlan) *workpb.Plan {
 		p.Fragments = append(p.Fragments, &workpb.Fragment{Path: "/in/" + strconv.Itoa(i), Extent: 10, SizeBytes: 10})
 	}
 	p.Stages[0].Scan = &workpb.Scan{Count: 1}
-	second := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Scan: &workpb.Scan{First: 1, Count: 2}, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}}
+	second := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Scan: &workpb.Scan{First: 1, Count: 2}, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE}}
 	p.Stages = append(append(p.Stages, second), later...)
 	return p
 }
@@ -32,7 +32,7 @@ func TestReadResult_StreamsLastStageOfReplannedJob(t *testing.T) {
 		f := w.attachWithCredit()
 		job, err := w.client.Submit(w.ctx, newSpec(), "", api.ReadOnce())
 		must.OK(w, err)
-		reads := []*workpb.Read{{Stages: []uint32{2}, Mode: workpb.ReadMode_READ_MODE_HASH}, {Stages: []uint32{1, 2}, Table: "t"}}
+		reads := []*workpb.StageRead{{Stages: []uint32{2}, Mode: workpb.ReadMode_READ_MODE_HASH}, {Stages: []uint32{1, 2}, Table: "t"}}
 		f.reportPlan(planWithTwoScans(
 			&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Replans: true},
 			&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Reads: reads, Output: workpb.OutputKind_OUTPUT_KIND_ARROW}))
@@ -42,13 +42,13 @@ func TestReadResult_StreamsLastStageOfReplannedJob(t *testing.T) {
 		f.completeLease(f.nextGrant(), "bb")
 
 		replan := f.nextGrant()
-		if stages := f.contexts[replan.GetContext()].GetPlan().GetStages(); len(stages) != 4 || replan.GetFleetSlots() != 4096 {
+		if stages := f.contexts[replan.GetContextDigest()].GetPlan().GetStages(); len(stages) != 4 || replan.GetFleetSlots() != 4096 {
 			t.Errorf("the replanning lease has %d stages and %d slots", len(stages), replan.GetFleetSlots())
 		}
 		o := newOutcome(replan, "")
 		o.Plan = &workpb.Plan{Stages: []*workpb.StagePlan{{
 			Name: "join", Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 8, Reads: reads,
-			Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
+			Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
 		}}}
 		f.report(o)
 		f.nextAck()
@@ -56,8 +56,8 @@ func TestReadResult_StreamsLastStageOfReplannedJob(t *testing.T) {
 		leases := f.nextGrants(2)
 		// The second lease shares the inputs of the first, so check the inputs only in the first.
 		first, last := leases[0], leases[1]
-		table := first.GetTables()[0].GetOutputs()
-		got := fmt.Sprint(f.contexts[last.GetContext()].GetStage().GetName(), " ", last.GetRange().GetFrom(), first.GetInputs()[0].GetBytes(), table[0].GetBytes(), table[1].GetBytes())
+		table := first.GetTableOutputs()[0].GetOutputs()
+		got := fmt.Sprint(f.contexts[last.GetContextDigest()].GetStage().GetName(), " ", last.GetRange().GetFrom(), first.GetInputs()[0].GetBytes(), table[0].GetBytes(), table[1].GetBytes())
 		if got != "join 4 2 1 2" {
 			t.Errorf("the second batch's stage, start and input sizes: got %s, want join 4 2 1 2", got)
 		}
@@ -108,8 +108,8 @@ func TestGrant_SendsSharedInputsOnce(t *testing.T) {
 			f.sendCredit(10)
 			w.submitReadOnce("")
 			reader := &workpb.StagePlan{
-				Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 8, Reads: []*workpb.Read{{Stages: []uint32{1, 2}, Mode: c.mode}},
-				Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: 2},
+				Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 8, Reads: []*workpb.StageRead{{Stages: []uint32{1, 2}, Mode: c.mode}},
+				Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: 2},
 			}
 			f.reportPlan(planWithTwoScans(reader, reader))
 			f.completeLease(f.nextGrant(), "a")
@@ -117,7 +117,7 @@ func TestGrant_SendsSharedInputsOnce(t *testing.T) {
 			for stage := 3; stage <= 4; stage++ {
 				got := ""
 				for _, l := range f.nextGrants(2) {
-					got += fmt.Sprint(l.GetSameInputs(), len(l.GetInputs()), ", ")
+					got += fmt.Sprint(l.GetReusesInputs(), len(l.GetInputs()), ", ")
 					f.completeLease(l, "c")
 				}
 				if got != c.want {
@@ -133,12 +133,12 @@ func TestGrant_SendsStageContextOncePerSession(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attachWithCredit()
 		w.submitReadOnce("")
-		f.reportPlan(planWithTwoScans(&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Reads: []*workpb.Read{{Stages: []uint32{1, 2}}}}))
+		f.reportPlan(planWithTwoScans(&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Reads: []*workpb.StageRead{{Stages: []uint32{1, 2}}}}))
 		for _, l := range f.nextGrants(2) {
 			o := newOutcome(l, "")
 			o.Class = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 			f.report(o)
-			if again := f.nextGrant(); again.GetContext() != l.GetContext() {
+			if again := f.nextGrant(); again.GetContextDigest() != l.GetContextDigest() {
 				t.Errorf("the retry of %v has another context", l.GetRange())
 			}
 		}

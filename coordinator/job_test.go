@@ -60,7 +60,7 @@ func TestGrant_CarriesContextSplitsAndLimits(t *testing.T) {
 		p.Fragments[0].Path, p.Fragments[0].Cuts = "/data/a", []int64{1, 2}
 		f.reportPlan(p)
 		for i, l := range f.nextGrants(3) {
-			c, s := f.contexts[l.GetContext()], l.GetSplits()
+			c, s := f.contexts[l.GetContextDigest()], l.GetSplits()
 			if c.GetJobId() != job.GetId() || c.GetStage().GetName() != "cat" || c.GetSpec().GetName() != "test" ||
 				c.GetPlan().GetResultFormat() != pb.Format_FORMAT_LINES || len(c.GetPlan().GetFragments()) > 0 {
 				t.Errorf("lease %d: the context is %v", i, c)
@@ -69,7 +69,7 @@ func TestGrant_CarriesContextSplitsAndLimits(t *testing.T) {
 				s[0].GetSource().GetPath() != "/data/a" || len(s[0].GetSource().GetCuts()) > 0 {
 				t.Errorf("lease %d: the splits are %v", i, s)
 			}
-			if l.GetTimeout().AsDuration() != time.Minute || l.GetMaySkip() != 7 || l.GetRange().GetFrom() != int64(i) || l.GetRange().GetTo() != int64(i)+1 || l.GetSlots() != 1 {
+			if l.GetTimeout().AsDuration() != time.Minute || l.GetDeadLetterBudget() != 7 || l.GetRange().GetFrom() != int64(i) || l.GetRange().GetTo() != int64(i)+1 || l.GetSlots() != 1 {
 				t.Errorf("lease %d is %v", i, l)
 			}
 		}
@@ -164,7 +164,7 @@ func TestJobService_CancelRevokesLeasesAndEndsJob(t *testing.T) {
 		_, err = w.client.Pause(w.ctx, job.GetId())
 		w.wantError("a pause after the end", err, api.Conflict)
 		f.report(newOutcome(leases[1], ""))
-		if a := f.nextAck(); a.GetRefused() == "" {
+		if a := f.nextAck(); a.GetRefusalReason() == "" {
 			t.Error("an outcome of a cancelled job was accepted")
 		}
 	})

@@ -158,7 +158,7 @@ func (l *leader) ExecuteOrder(order ledger.Order) {
 		l.sendGrant(e)
 	case ledger.AcknowledgeOutcome:
 		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
-			out.Acks = append(out.Acks, &workpb.OutcomeAck{Fence: e.Fence.Proto(), Refused: e.RefusalReason})
+			out.Acks = append(out.Acks, &workpb.OutcomeAck{Fence: e.Fence.Proto(), RefusalReason: e.RefusalReason})
 		}
 	case ledger.NotifyJobChanged:
 		l.handleJobChanged(e.Job)
@@ -166,7 +166,7 @@ func (l *leader) ExecuteOrder(order ledger.Order) {
 		l.acknowledgeHeartbeat(e)
 	case ledger.Revoke:
 		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
-			out.Revokes = append(out.Revokes, &workpb.Revoke{Fence: e.Fence.Proto(), IfWaiting: e.OnlyIfQueued, Reason: e.Reason})
+			out.Revokes = append(out.Revokes, &workpb.Revoke{Fence: e.Fence.Proto(), OnlyIfQueued: e.OnlyIfQueued, Reason: e.Reason})
 		}
 	case ledger.AcceptSession:
 		l.handleAttached(e)
@@ -174,24 +174,24 @@ func (l *leader) ExecuteOrder(order ledger.Order) {
 		l.refuseSession(e)
 	case ledger.PermitCalls:
 		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
-			out.Permits = append(out.Permits, &workpb.Permits{Job: uint64(e.Job), Step: e.Step, Calls: uint32(e.Calls)})
+			out.GrantedPermits = append(out.GrantedPermits, &workpb.RatePermits{Job: uint64(e.Job), Step: e.Step, Calls: uint32(e.Calls)})
 		}
 	case ledger.MigrateOutputs:
 		l.logger.Warn("a worker can't exchange outputs with another worker, which moves them to the store: check --exchange-port and the firewalls of both",
 			"reporter", string(e.ReportedBy), "worker", string(e.Worker), "job", l.jobIDs.format(e.Job))
 		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
-			out.Migrate = append(out.Migrate, uint64(e.Job))
+			out.JobsToMigrate = append(out.JobsToMigrate, uint64(e.Job))
 		}
 	case ledger.RepairOutput:
 		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
-			out.Repair = append(out.Repair, e.Object)
+			out.ObjectsToRepair = append(out.ObjectsToRepair, e.Object)
 		}
 	case ledger.DropShuffleCopy:
 		l.ExecuteOrder(ledger.DropLocalOutputs{Worker: e.Worker, Objects: []string{output.Name(e.Range.Proto(), e.Fence.Proto())}})
 	case ledger.DropLocalOutputs:
 		if s := l.sessions[e.Worker]; s != nil {
 			out := l.pendingMessageFor(e.Worker, s.id)
-			out.DropHeld = append(out.DropHeld, e.Objects...)
+			out.LocalOutputsToDrop = append(out.LocalOutputsToDrop, e.Objects...)
 		}
 	case ledger.AnnounceStageEnded:
 		l.handleStageEnded(e)
@@ -251,7 +251,7 @@ func (l *leader) sendGrant(e ledger.Grant) {
 	}
 	s := l.sessions[e.Worker]
 	j := l.getOrCreateJobEntry(sj.ID)
-	shared := j.cachedStageContext(int(lease.Range.Stage), sj, l.ledger.State().Job(model.JobID(sj.Settings.Replaces)))
+	shared := j.cachedStageContext(int(lease.Range.Stage), sj, l.ledger.State().Job(model.JobID(sj.Settings.ReplacedJob)))
 	sent := l.trackJobInSession(s, sj.ID)
 	hasContext := sent.hasContext(shared.Digest)
 	if !hasContext {
@@ -261,21 +261,21 @@ func (l *leader) sendGrant(e ledger.Grant) {
 			l.flushSessions()
 			out = l.pendingMessageFor(e.Worker, e.Session)
 		}
-		out.Jobs = append(out.Jobs, shared)
+		out.JobContexts = append(out.JobContexts, shared)
 	}
 	sent.contextDigestsByStage[lease.Range.Stage] = shared.Digest
-	lease.Context = shared.Digest
+	lease.ContextDigest = shared.Digest
 	inputs := newSharedInputsKey(lease, sj)
-	lease.SameInputs = hasContext && inputs == sent.lastSharedInputs && inputs != sharedInputsKey{}
+	lease.ReusesInputs = hasContext && inputs == sent.lastSharedInputs && inputs != sharedInputsKey{}
 	sent.lastSharedInputs = inputs
-	if lease.SameInputs {
+	if lease.ReusesInputs {
 		lease.Inputs = nil
-		lease.Tables = nil
+		lease.TableOutputs = nil
 	}
 	out.Grants = append(out.Grants, s.leaseSigner.sign(lease))
 	if l.logger.Enabled(context.Background(), slog.LevelDebug) {
 		l.logger.Debug("lease granted", "job", j.name, "batch", lease.Batch, "attempt", lease.Attempt,
-			"stage", lease.Range.Stage, "worker", string(e.Worker), "lease", lease.Fence.Lease)
+			"stage", lease.Range.Stage, "worker", string(e.Worker), "lease", lease.Fence.LeaseNumber)
 	}
 }
 

@@ -65,14 +65,14 @@ func TestFailover_JobsSurviveCoordinatorRestart(t *testing.T) {
 		// The worker reconnects. It has finished one lease, and is still running the other lease.
 		back := w.openSession()
 		back.handshake(&workpb.Attach{
-			Protocol: protocol.Version, Worker: "w1", Session: 2, Slots: 4, Processors: []string{"command:*"},
+			ProtocolVersion: protocol.Version, Worker: "w1", Session: 2, Slots: 4, Processors: []string{"command:*"},
 			Leases: []*workpb.HeldLease{newHeldLease(leases[2])}, Outcomes: []*workpb.Outcome{newOutcome(leases[1], "b")},
 		})
-		if kept := back.received.Attached.GetKeep(); len(kept) != 1 {
+		if kept := back.received.Attached.GetLeasesToKeep(); len(kept) != 1 {
 			t.Errorf("got %v, want one lease kept", back.received.Attached)
 		}
-		if a := back.nextAck(); a.GetRefused() != "" {
-			t.Errorf("the finished lease was refused: %s", a.GetRefused())
+		if a := back.nextAck(); a.GetRefusalReason() != "" {
+			t.Errorf("the finished lease was refused: %s", a.GetRefusalReason())
 		}
 		if got := w.workers()["w1"]; got.GetState() != pb.WorkerState_WORKER_STATE_CORDONED {
 			t.Errorf("got the worker %v, want it still cordoned", got)
@@ -139,9 +139,9 @@ func TestStandby_TakesOverFromKilledLeader(t *testing.T) {
 		}
 		back := second.openSession()
 		back.handshake(&workpb.Attach{
-			Protocol: protocol.Version, Worker: "w1", Session: 2, Slots: 4, Processors: []string{"command:*"}, Leases: []*workpb.HeldLease{newHeldLease(leases[1])},
+			ProtocolVersion: protocol.Version, Worker: "w1", Session: 2, Slots: 4, Processors: []string{"command:*"}, Leases: []*workpb.HeldLease{newHeldLease(leases[1])},
 		})
-		if kept := back.received.Attached.GetKeep(); len(kept) != 1 {
+		if kept := back.received.Attached.GetLeasesToKeep(); len(kept) != 1 {
 			t.Errorf("got %v, want one lease kept", back.received.Attached)
 		}
 		back.completeLease(leases[1], "b")

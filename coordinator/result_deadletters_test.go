@@ -32,15 +32,15 @@ func (f *fakeWorker) reportDeadLetters(l *workpb.Lease, n int, records ...string
 		letters = append(letters, b)
 	}
 	frames, size := f.compressFrames(letters...), len(slices.Concat(letters...))
-	o.Letters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: int64(len(records)), Count: 1, Bytes: int64(size), Data: frames}
+	o.DeadLetters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: int64(len(records)), BatchCount: 1, Bytes: int64(size), InlineData: frames}
 	if size > 64<<10 {
 		name := output.Name(output.Letters(l.GetRange()), l.GetFence())
 		must.OK(f, f.store.Create(f.ctx, name, bytes.NewReader(frames)))
-		o.Letters.Object, o.Letters.ObjectBytes, o.Letters.Data = name, int64(len(frames)), nil
+		o.DeadLetters.Object, o.DeadLetters.ObjectBytes, o.DeadLetters.InlineData = name, int64(len(frames)), nil
 	}
 	f.report(o)
-	if a := f.nextAck(); a.GetRefused() != "" {
-		f.Fatalf("the outcome with dead letters was refused: %s", a.GetRefused())
+	if a := f.nextAck(); a.GetRefusalReason() != "" {
+		f.Fatalf("the outcome with dead letters was refused: %s", a.GetRefusalReason())
 	}
 }
 
@@ -132,7 +132,7 @@ func TestDeadLetters_AreHiddenWhileRetried(t *testing.T) {
 		if got := w.formatDeadLetters(w.client, job.GetId()); got != "1:can't 2:break " {
 			t.Errorf("before the retry: got the dead letters %q, want both", got)
 		}
-		first := f.contexts[leases[0].GetContext()]
+		first := f.contexts[leases[0].GetContextDigest()]
 		// Forget the job's contexts, as a real worker does when a job ends.
 		clear(f.contexts)
 		begun, err := w.client.Retry(w.ctx, job.GetId())
@@ -141,7 +141,7 @@ func TestDeadLetters_AreHiddenWhileRetried(t *testing.T) {
 			t.Errorf("Retry returned %v, want a running job that retries one record", begun)
 		}
 		again := f.nextGrant()
-		if c := f.contexts[again.GetContext()]; c.GetRetry() != 1 || c.GetDigest() == first.GetDigest() {
+		if c := f.contexts[again.GetContextDigest()]; c.GetRetryNumber() != 1 || c.GetDigest() == first.GetDigest() {
 			t.Errorf("got the context %v, want a new one for retry 1", c)
 		}
 		// Repeat the call, as a client would after a lost answer.

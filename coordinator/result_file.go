@@ -27,13 +27,13 @@ func (l *leader) streamResultAsFile(ctx context.Context, id model.JobID, r *pb.R
 	position := &f.chunks.resumeToken
 	if token := r.GetResumeToken(); len(token) > 0 {
 		isToken := proto.Unmarshal(token, position) == nil && position.Version != nil
-		if !isToken || min(position.Outputs, position.Bytes) < 0 || !hasValidRanges(position) {
+		if !isToken || min(position.OutputsRead, position.ByteOffset) < 0 || !hasValidRanges(position) {
 			return rpc.Errorf(api.Invalid, "resume_token is not valid: send that of the last chunk, unchanged")
 		}
 		if position.Job != uint64(id) {
 			return rpc.Errorf(api.Invalid, "resume_token belongs to another job: clear it to read this result from its start")
 		}
-		f.chunks.bytesToSkip = position.Bytes
+		f.chunks.bytesToSkip = position.ByteOffset
 	}
 	position.Job = uint64(id)
 	if err := l.streamResult(ctx, id, position, f, r.GetAllowPartial()); err != nil {
@@ -61,9 +61,9 @@ func (f *resultFileWriter) writeHeader(info *resultInfo) error {
 	at := &f.chunks.resumeToken
 	f.resultInfo = info
 	at.Version = &info.version
-	f.textJoiner = protocol.JoinAfter(at.Carried, &f.chunks)
-	f.arrowJoiner.firstColumnsHash = at.Carried
-	if at.Outputs == 0 {
+	f.textJoiner = protocol.JoinAfter(at.JoinState, &f.chunks)
+	f.arrowJoiner.firstColumnsHash = at.JoinState
+	if at.OutputsRead == 0 {
 		f.pendingCSVHeader = csvHeader(info.ResultHeader)
 	}
 	return f.chunks.send(&pb.ReadResultResponse{Header: info.ResultHeader, ResumeToken: model.MustMarshal(at)})
@@ -121,7 +121,7 @@ func (f *resultFileWriter) writeArrowFrame(frame []byte) error {
 // close sends the end of the file, which follows the last output.
 func (f *resultFileWriter) close() (err error) {
 	switch {
-	case f.chunks.resumeToken.Outputs == 0:
+	case f.chunks.resumeToken.OutputsRead == 0:
 		err = f.chunks.writeAll(f.pendingCSVHeader, f.emptyResultFile)
 	case f.hasArrowFrames:
 		err = f.chunks.writeAll(ipcEndOfStream)
@@ -156,7 +156,7 @@ func (c *chunkWriter) writeAll(buffers ...[]byte) error {
 				}
 			}
 			c.unsentData = append(c.unsentData, data...)
-			c.resumeToken.Bytes += int64(len(data))
+			c.resumeToken.ByteOffset += int64(len(data))
 		}
 	}
 	return nil
@@ -165,9 +165,9 @@ func (c *chunkWriter) writeAll(buffers ...[]byte) error {
 // endOutput ends the current output. It sends a message even if there is no data, so that the client's token moves
 // past the output before the output is deleted.
 func (c *chunkWriter) endOutput(carried []byte) error {
-	c.resumeToken.Outputs++
-	c.resumeToken.Bytes = 0
-	c.resumeToken.Carried = carried
+	c.resumeToken.OutputsRead++
+	c.resumeToken.ByteOffset = 0
+	c.resumeToken.JoinState = carried
 	return c.flush()
 }
 

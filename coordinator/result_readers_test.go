@@ -153,7 +153,7 @@ func TestDeadLetters_DropFailsOngoingRead(t *testing.T) {
 func TestJobRestart_FailsResumedRead(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attachWithCredit()
-		job, err := w.client.Submit(w.ctx, newSpec(withSQLOnly), "", api.ReadOnce(), jobspec.WithClientOptions(&workpb.ClientOptions{Rereads: true}))
+		job, err := w.client.Submit(w.ctx, newSpec(withSQLOnly), "", api.ReadOnce(), jobspec.WithClientOptions(&workpb.ClientOptions{CanReread: true}))
 		must.OK(w, err)
 		f.reportPlan(planWithColumnType("BIGINT"))
 		leases := f.nextGrants(2)
@@ -256,7 +256,7 @@ func TestReadLogs_FollowEndsAfterWorkersFlush(t *testing.T) {
 			synctest.Wait()
 			page := output.Single(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
 			must.OK(w, w.store.Create(w.ctx, output.LogPrefix(1)+"page", bytes.NewReader(page)))
-			fleet[c.confirms].send(&workpb.SessionRequest{FlushedLogs: []uint64{1, 1, 99}})
+			fleet[c.confirms].send(&workpb.SessionRequest{LogFlushedJobs: []uint64{1, 1, 99}})
 			if pages := <-read; pages != 1 || time.Since(ended) != c.want {
 				w.Errorf("%s: got %d pages after %v, want 1 after %v", c.name, pages, time.Since(ended), c.want)
 			}

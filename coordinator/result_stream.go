@@ -124,7 +124,7 @@ func (l *leader) streamResult(ctx context.Context, id model.JobID, token *workpb
 	r := &resultStream{l: l, jobID: id, writer: writer, isStaleRead: allowsStale(ctx), allowsPartial: allowsPartial, buffer: l.c.newFrameBuffer(ctx)}
 	r.resumeToken = token
 	r.resultVersion = r.resumeToken.Version
-	r.outputsToSkip = r.resumeToken.Outputs
+	r.outputsToSkip = r.resumeToken.OutputsRead
 	return l.serveJobStream(ctx, id, l.readerBudget, r.run)
 }
 
@@ -175,7 +175,7 @@ func (r *resultStream) checkResultUnchanged() error {
 	case r.resultVersion == nil || *r.resultVersion == sj.RequiredFacts:
 		return nil
 	// A job with a read-once result can't be retried, so it must have been restarted.
-	case sj.Settings.Once:
+	case sj.Settings.ReadOnce:
 		return rpc.Restarted(r.l.jobIDs.format(r.jobID))
 	}
 	return rpc.Errorf(api.Conflict, "a retry of dead letters changed the result of job %s while you were reading it; read it again", r.l.jobIDs.format(r.jobID))
@@ -221,11 +221,11 @@ func (r *resultStream) takeNextSegment() (resultSegment, error) {
 	if done && sj.IsResultIncomplete() && !r.allowsPartial {
 		return resultSegment{}, rpc.Refusal(api.Conflict, note.ResultIncomplete.New("job", l.jobIDs.format(r.jobID), "reason", explainIncompleteResult(sj)))
 	}
-	if stage == nil || !done && !sj.Settings.Once {
+	if stage == nil || !done && !sj.Settings.ReadOnce {
 		return resultSegment{}, nil
 	}
 	// Send nothing yet, because the last stage or the column types in the header may still change.
-	if sj.MayReplan() || sj.MayRestartWithWiderTypes() && !sj.Settings.Rereads {
+	if sj.MayReplan() || sj.MayRestartWithWiderTypes() && !sj.Settings.CanReread {
 		return resultSegment{}, nil
 	}
 	if sj.MayLoseResult() {
@@ -234,7 +234,7 @@ func (r *resultStream) takeNextSegment() (resultSegment, error) {
 	if err := r.initAndCheckPosition(sj); err != nil {
 		return resultSegment{}, err
 	}
-	segment := resultSegment{consumesResult: sj.Settings.Once && !r.isStaleRead}
+	segment := resultSegment{consumesResult: sj.Settings.ReadOnce && !r.isStaleRead}
 	if !r.isHeaderSent {
 		segment.header = &resultInfo{
 			ResultHeader:        &pb.ResultHeader{Format: sj.Plan.ResultFormat, Columns: protocol.PublicColumns(sj.Plan.ResultColumns)},
@@ -369,8 +369,8 @@ func (r *resultStream) sendPart(ctx context.Context, p resultPart) (model.Positi
 // sendPartOutputs writes those outputs of a part that the client doesn't have yet. For each output, it calls the given
 // callback just before it writes the end of the output.
 func (r *resultStream) sendPartOutputs(ctx context.Context, p resultPart, beforeOutputEnd func()) error {
-	if r.outputsToSkip >= p.GetCount() {
-		r.outputsToSkip -= p.GetCount()
+	if r.outputsToSkip >= p.GetBatchCount() {
+		r.outputsToSkip -= p.GetBatchCount()
 		return nil
 	}
 	return r.l.c.forEachFrame(ctx, p.Output, &r.buffer, func(frame []byte) error {
@@ -451,10 +451,10 @@ func (c *Coordinator) forEachFrame(ctx context.Context, o *workpb.Output, buffer
 // cleanly and found the expected number of batch outputs.
 func checkEndOfOutput(o *workpb.Output, outputs int64, err error) error {
 	switch {
-	case err == io.EOF && outputs == o.Count:
+	case err == io.EOF && outputs == o.BatchCount:
 		return nil
 	case err == io.EOF:
-		return damagedOutputError(o, fmt.Errorf("it has %d outputs in place of %d", outputs, o.Count))
+		return damagedOutputError(o, fmt.Errorf("it has %d outputs in place of %d", outputs, o.BatchCount))
 	case errors.Is(err, store.ErrMissing):
 		return damagedOutputError(o, errors.New("it is gone from the store"))
 	case api.CodeOf(err) == api.Full:

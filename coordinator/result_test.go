@@ -84,7 +84,7 @@ func TestReadResult_KeepsSourceOrder(t *testing.T) {
 		must.OK(w, err)
 		var past workpb.ResumeToken
 		must.OK(w, proto.Unmarshal(all[len(all)-1].GetResumeToken(), &past))
-		past.Outputs++
+		past.OutputsRead++
 		_, err = w.readChunks(job.GetId(), model.MustMarshal(&past))
 		w.wantError("resuming past the end", err, api.Conflict)
 		_, err = w.readChunks(job.GetId(), []byte("nonsense"))
@@ -406,7 +406,7 @@ func (w *testCoordinator) runArrowJob(f *fakeWorker, schemas ...string) *pb.Job 
 	for i, l := range f.nextGrants(len(schemas)) {
 		o := newOutcome(l, "x")
 		o.Output.Kind = workpb.OutputKind_OUTPUT_KIND_ARROW
-		o.Output.Data = output.Append(output.Append(output.Append(nil, append(appendField(nil, 3, schemas[i]), recordFrame(schemas[i], "")...)), recordFrame(fmt.Sprint("batch ", i), "12345678")))
+		o.Output.InlineData = output.Append(output.Append(output.Append(nil, append(appendField(nil, 3, schemas[i]), recordFrame(schemas[i], "")...)), recordFrame(fmt.Sprint("batch ", i), "12345678")))
 		f.report(o)
 	}
 	return w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
@@ -461,7 +461,7 @@ func TestReadResult_DecompressesAndVerifiesFrames(t *testing.T) {
 		data, o := w.compressFrames(schema, batch), newOutcome(f.nextGrant(), "x")
 		name := output.Name(o.GetRange(), o.GetFence())
 		must.OK(w, s.Create(w.ctx, name, bytes.NewReader(data)))
-		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_ARROW, Count: 1, Object: name, ObjectBytes: int64(len(data))}
+		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_ARROW, BatchCount: 1, Object: name, ObjectBytes: int64(len(data))}
 		f.report(o)
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
 

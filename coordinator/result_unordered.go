@@ -22,7 +22,7 @@ type unorderedProgress struct {
 
 func newUnorderedProgress(token *workpb.ResumeToken) *unorderedProgress {
 	u := &unorderedProgress{resumeToken: token}
-	for r := range slices.Chunk(token.Ranges, 2) {
+	for r := range slices.Chunk(token.ReadBounds, 2) {
 		u.receivedRanges.Add(model.Position(r[0]), model.Position(r[1]))
 	}
 	return u
@@ -30,8 +30,8 @@ func newUnorderedProgress(token *workpb.ResumeToken) *unorderedProgress {
 
 // hasValidRanges reports whether the ranges in a client's resume token are well formed, as newUnorderedProgress requires.
 func hasValidRanges(token *workpb.ResumeToken) bool {
-	r := token.Ranges
-	return token.PartOutputs >= 0 && len(r)%2 == 0 && slices.IsSorted(append([]int64{0}, r...))
+	r := token.ReadBounds
+	return token.PartialRangeOutputs >= 0 && len(r)%2 == 0 && slices.IsSorted(append([]int64{0}, r...))
 }
 
 // firstMissingFrom returns the first position that the client doesn't have yet. The search starts at the given position.
@@ -46,7 +46,7 @@ func (u *unorderedProgress) firstMissingFrom(at model.Position) model.Position {
 func (u *unorderedProgress) unsentParts(stage *state.Stage) (parts []resultPart, _ error) {
 	at := u.firstMissingFrom(0)
 	maxParts := maxPartsPerGroup
-	if begun := model.Position(u.resumeToken.PartFrom); u.firstMissingFrom(begun) == begun && stage.DoneRanges.Overlaps(begun, begun+1) {
+	if begun := model.Position(u.resumeToken.PartialRangeFrom); u.firstMissingFrom(begun) == begun && stage.DoneRanges.Overlaps(begun, begun+1) {
 		at = begun
 		maxParts = 1
 	}
@@ -69,10 +69,10 @@ func (u *unorderedProgress) unsentParts(stage *state.Stage) (parts []resultPart,
 // markReceived records that the client has received a part.
 func (u *unorderedProgress) markReceived(p resultPart) {
 	u.receivedRanges.Add(p.from, p.to)
-	u.resumeToken.Ranges = u.resumeToken.Ranges[:0]
-	u.resumeToken.PartOutputs = 0
+	u.resumeToken.ReadBounds = u.resumeToken.ReadBounds[:0]
+	u.resumeToken.PartialRangeOutputs = 0
 	for _, x := range u.receivedRanges.List {
-		u.resumeToken.Ranges = append(u.resumeToken.Ranges, int64(x.From), int64(x.To))
+		u.resumeToken.ReadBounds = append(u.resumeToken.ReadBounds, int64(x.From), int64(x.To))
 	}
 }
 
@@ -80,15 +80,15 @@ func (u *unorderedProgress) markReceived(p resultPart) {
 // so sendUnorderedPart updates the token just before that.
 func (r *resultStream) sendUnorderedPart(ctx context.Context, p resultPart) error {
 	u := r.unordered
-	if u.resumeToken.PartOutputs >= p.GetCount() {
+	if u.resumeToken.PartialRangeOutputs >= p.GetBatchCount() {
 		u.markReceived(p)
 		return nil
 	}
-	u.resumeToken.PartFrom = int64(p.from)
-	r.outputsToSkip = u.resumeToken.PartOutputs
+	u.resumeToken.PartialRangeFrom = int64(p.from)
+	r.outputsToSkip = u.resumeToken.PartialRangeOutputs
 	return r.sendPartOutputs(ctx, p, func() {
-		u.resumeToken.PartOutputs++
-		if u.resumeToken.PartOutputs == p.Count {
+		u.resumeToken.PartialRangeOutputs++
+		if u.resumeToken.PartialRangeOutputs == p.BatchCount {
 			u.markReceived(p)
 		}
 	})

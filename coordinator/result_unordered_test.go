@@ -14,7 +14,7 @@ import (
 func TestReadResult_UnorderedResumesAfterEachChunk(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.openSession()
-		f.handshake(&workpb.Attach{Worker: "w1", Session: 1, Incarnation: 1, Protocol: protocol.Version, Slots: 4, Processors: []string{"sql", "command:*"}})
+		f.handshake(&workpb.Attach{Worker: "w1", Session: 1, Incarnation: 1, ProtocolVersion: protocol.Version, Slots: 4, Processors: []string{"sql", "command:*"}})
 		id := w.submitReadOnce("", func(s *pb.JobSpec) {
 			s.Sink, s.Stages = &pb.Sink{Unordered: true}, []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}}
 		}).GetId()

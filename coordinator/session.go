@@ -91,7 +91,7 @@ func newSharedInputsKey(lease *workpb.Lease, sj *state.Job) sharedInputsKey {
 		return sharedInputsKey{}
 	}
 	reads := model.StageReads(sj.Plan, int(lease.Range.Stage))
-	if len(reads) == 0 || slices.ContainsFunc(reads, func(r *workpb.Read) bool { return r.Mode == workpb.ReadMode_READ_MODE_FORWARD }) {
+	if len(reads) == 0 || slices.ContainsFunc(reads, func(r *workpb.StageRead) bool { return r.Mode == workpb.ReadMode_READ_MODE_FORWARD }) {
 		return sharedInputsKey{}
 	}
 	return sharedInputsKey{sj.RequiredFacts, lease.Range.Stage}
@@ -168,7 +168,7 @@ func (l *leader) receiveRequests(ctx context.Context, s *session, stream session
 // owner.
 func (l *leader) handleRequest(ctx context.Context, s *session, request *workpb.SessionRequest) error {
 	events := wire.EventsFromSessionRequest(s.worker, s.id, request)
-	if len(events) == 0 && len(request.GetFlushedLogs()) == 0 {
+	if len(events) == 0 && len(request.GetLogFlushedJobs()) == 0 {
 		return nil
 	}
 	return l.enqueue(ctx, func() {
@@ -177,12 +177,12 @@ func (l *leader) handleRequest(ctx context.Context, s *session, request *workpb.
 			// worker name and number.
 			return
 		}
-		s.isDraining = s.isDraining || request.GetDrain()
+		s.isDraining = s.isDraining || request.GetIsDraining()
 		l.recordFullDisk(s.worker, request.GetOutcomes())
 		for _, o := range request.GetOutcomes() {
 			l.warnIfWorkerUnsuitable(s.worker, o)
 		}
-		for _, job := range request.GetFlushedLogs() {
+		for _, job := range request.GetLogFlushedJobs() {
 			l.recordLogFlushed(s.worker, model.JobID(job))
 		}
 		for _, e := range events {
@@ -238,19 +238,19 @@ func (l *leader) handleAttached(e ledger.AcceptSession) {
 	info.attachInfo = s.attachInfo
 	s.sentStoreProbe = l.c.currentStoreProbe()
 	response := &workpb.Attached{
-		Version:   l.c.config.Version,
-		Protocol:  protocol.Version,
-		Log:       l.logName[:],
-		Term:      uint64(e.Term),
-		Lease:     durationpb.New(e.LeaseDuration),
-		Heartbeat: durationpb.New(e.HeartbeatInterval),
-		Store:     l.c.config.StoreURL, StoreProbe: s.sentStoreProbe, StorePrivate: l.c.config.PrivateStore,
+		Version:           l.c.config.Version,
+		ProtocolVersion:   protocol.Version,
+		LogName:           l.logName[:],
+		Term:              uint64(e.Term),
+		LeaseDuration:     durationpb.New(e.LeaseDuration),
+		HeartbeatInterval: durationpb.New(e.HeartbeatInterval),
+		StoreAddress:      l.c.config.StoreURL, StoreProbe: s.sentStoreProbe, IsStorePrivate: l.c.config.PrivateStore,
 	}
 	for _, f := range e.LeasesToKeep {
-		response.Keep = append(response.Keep, f.Proto())
+		response.LeasesToKeep = append(response.LeasesToKeep, f.Proto())
 	}
 	for _, f := range e.LeasesToDrop {
-		response.Drop = append(response.Drop, f.Proto())
+		response.LeasesToDrop = append(response.LeasesToDrop, f.Proto())
 	}
 	out := l.pendingMessageFor(e.Worker, e.Session)
 	out.Attached = response
@@ -264,7 +264,7 @@ func (l *leader) acknowledgeHeartbeat(e ledger.AcknowledgeHeartbeat) {
 	if out == nil {
 		return
 	}
-	out.Heartbeat = e.Sequence
+	out.AckedHeartbeat = e.Sequence
 	if s, probe := l.sessions[e.Worker], l.c.currentStoreProbe(); s.sentStoreProbe != probe {
 		s.sentStoreProbe = probe
 		out.StoreProbe = probe
@@ -334,6 +334,6 @@ func (l *leader) detachSession(s *session) {
 func (l *leader) sendDrainOrder(e ledger.DrainWorker) {
 	if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
 		out.Drain = true
-		out.DrainWithin = durationpb.New(e.Timeout)
+		out.DrainTimeout = durationpb.New(e.Timeout)
 	}
 }

@@ -74,7 +74,7 @@ func checkAttach(a *workpb.Attach, version string) error {
 // checkRequiredLog refuses a worker that belongs to another cluster. The refusal is temporary, so that the worker keeps its
 // leases and continues to look for its own coordinator.
 func (l *leader) checkRequiredLog(a *workpb.Attach) error {
-	if required := a.GetRequiredLog(); len(required) > 0 && !bytes.Equal(required, l.logName[:]) {
+	if required := a.GetRequiredLogName(); len(required) > 0 && !bytes.Equal(required, l.logName[:]) {
 		return rpc.Errorf(api.Unavailable, "the coordinator at %s uses a different store than this worker's cluster; "+
 			"to move the worker there, restart it with that coordinator's --join or --token", l.c.config.Address)
 	}
@@ -97,7 +97,7 @@ func isInvalidNameRune(r rune) bool { return r == '/' || unicode.IsSpace(r) || !
 // checkProtocolVersion returns an error unless the worker uses the coordinator's protocol version, or the previous
 // version if that is still readable.
 func checkProtocolVersion(a *workpb.Attach, own uint32, version string) error {
-	theirs := a.GetProtocol()
+	theirs := a.GetProtocolVersion()
 	if theirs == own || theirs == own-1 && theirs >= protocol.OldestVersion {
 		return nil
 	}

@@ -13,7 +13,7 @@ import (
 // newAttach returns a valid Attach message, after applying the given changes to it.
 func newAttach(change ...func(*workpb.Attach)) *workpb.Attach {
 	a := &workpb.Attach{
-		Worker: "w", Session: 1, Slots: 2, Protocol: protocol.Version, Incarnation: 1, Version: "1.0.0", Zone: "z",
+		Worker: "w", Session: 1, Slots: 2, ProtocolVersion: protocol.Version, Incarnation: 1, Version: "1.0.0", Zone: "z",
 		Labels: map[string]string{"disk": "fast"}, Processors: []string{"sql", "command:*"},
 		DataRoots: []string{"/data"},
 	}
@@ -74,7 +74,7 @@ func TestAttach_AcceptsPreviousProtocolVersion(t *testing.T) {
 		{0, 5, "upgrade the worker"},
 		{1<<32 - 1, 5, "upgrade the coordinator"},
 	} {
-		err := checkProtocolVersion(newAttach(func(a *workpb.Attach) { a.Protocol, a.Version = c.theirs, "7.8.9" }), c.own, "4.5.6")
+		err := checkProtocolVersion(newAttach(func(a *workpb.Attach) { a.ProtocolVersion, a.Version = c.theirs, "7.8.9" }), c.own, "4.5.6")
 		switch {
 		case c.upgrade == "" && err != nil:
 			t.Errorf("worker protocol %d, coordinator protocol %d: got %v, want no error", c.theirs, c.own, err)
@@ -92,11 +92,11 @@ func TestAttach_ReportsVersions(t *testing.T) {
 	withCoordinator(t, Config{Version: "4.5.6"}, func(w *testCoordinator) {
 		f := w.openSession()
 		f.handshake(newAttach())
-		if a := f.received.Attached; a.GetVersion() != "4.5.6" || a.GetProtocol() != protocol.Version {
+		if a := f.received.Attached; a.GetVersion() != "4.5.6" || a.GetProtocolVersion() != protocol.Version {
 			t.Errorf("got %v, want the coordinator's version and protocol", a)
 		}
 		newer := w.openSession()
-		newer.send(&workpb.SessionRequest{Attach: newAttach(func(a *workpb.Attach) { a.Worker, a.Protocol = "newer", protocol.Version+1 })})
+		newer.send(&workpb.SessionRequest{Attach: newAttach(func(a *workpb.Attach) { a.Worker, a.ProtocolVersion = "newer", protocol.Version+1 })})
 		if err := w.wantError("a newer worker", newer.awaitSessionEnd(), api.Invalid); !strings.Contains(err.Message, "upgrade the coordinator") {
 			t.Errorf("got %q, want advice to upgrade the coordinator", err.Message)
 		}
@@ -123,16 +123,16 @@ func TestAttach_RefusesWorkerOfAnotherLog(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		stranger := w.openSession()
 		stranger.send(&workpb.SessionRequest{Attach: newAttach(func(a *workpb.Attach) {
-			a.RequiredLog = []byte("some other store")
-			a.Protocol++ // this must not make the refusal permanent
+			a.RequiredLogName = []byte("some other store")
+			a.ProtocolVersion++ // this must not make the refusal permanent
 		})})
 		w.wantError("a worker of another log", stranger.awaitSessionEnd(), api.Unavailable)
 		first := w.openSession()
 		first.handshake(newAttach())
-		log := first.received.Attached.GetLog()
+		log := first.received.Attached.GetLogName()
 		if len(log) != 16 {
 			t.Errorf("got the log name %x, want 16 bytes", log)
 		}
-		w.openSession().handshake(newAttach(func(a *workpb.Attach) { a.Session, a.RequiredLog = 2, log }))
+		w.openSession().handshake(newAttach(func(a *workpb.Attach) { a.Session, a.RequiredLogName = 2, log }))
 	})
 }

@@ -77,7 +77,7 @@ func (h *hostileWorker) randomFence() *workpb.Fence {
 	if l := h.randomGrantedLease(); l != nil {
 		return l.GetFence()
 	}
-	return &workpb.Fence{Log: uint64(h.leader.termFence.LogID) + uint64(h.pick(2)), Term: uint64(h.edgeValue()), Lease: uint64(h.edgeValue())}
+	return &workpb.Fence{LogId: uint64(h.leader.termFence.LogID) + uint64(h.pick(2)), Term: uint64(h.edgeValue()), LeaseNumber: uint64(h.edgeValue())}
 }
 
 func (h *hostileWorker) randomRange() *pb.Range {
@@ -97,14 +97,14 @@ func (h *hostileWorker) randomRange() *pb.Range {
 }
 
 func (h *hostileWorker) randomHeldLease() *workpb.HeldLease {
-	held := &workpb.HeldLease{Fence: h.randomFence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.randomRange(), Slots: uint32(h.edgeValue()), Started: h.pick(2) == 0}
+	held := &workpb.HeldLease{Fence: h.randomFence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.randomRange(), Slots: uint32(h.edgeValue()), HasStarted: h.pick(2) == 0}
 	h.clearRandomField(held)
 	return held
 }
 
 // randomOutput returns an output that may be invalid or nil.
 func (h *hostileWorker) randomOutput(r *pb.Range, f *workpb.Fence) *workpb.Output {
-	o := &workpb.Output{Kind: workpb.OutputKind(h.edgeValue()), Bytes: h.edgeValue(), Records: h.edgeValue(), Count: h.edgeValue(), ObjectBytes: h.edgeValue()}
+	o := &workpb.Output{Kind: workpb.OutputKind(h.edgeValue()), Bytes: h.edgeValue(), Records: h.edgeValue(), BatchCount: h.edgeValue(), ObjectBytes: h.edgeValue()}
 	switch h.pick(5) {
 	case 0:
 		return nil
@@ -113,9 +113,9 @@ func (h *hostileWorker) randomOutput(r *pb.Range, f *workpb.Fence) *workpb.Outpu
 	case 2:
 		o.Object = output.Name(r, f)
 	case 3:
-		o.Data = encodeFrames("abc")
+		o.InlineData = encodeFrames("abc")
 	case 4:
-		o.Data = []byte("nonsense")
+		o.InlineData = []byte("nonsense")
 	}
 	return o
 }
@@ -137,7 +137,7 @@ func (h *hostileWorker) randomOutcome() *workpb.Outcome {
 	}
 	for n := int64(0); h.pick(3) > 0; {
 		n += int64(h.pick(3))
-		o.Cuts = append(o.Cuts, n)
+		o.SplitPoints = append(o.SplitPoints, n)
 	}
 	if h.pick(3) == 0 {
 		o.Failure = &pb.Failure{Message: "broken", BadRecords: []*pb.BadRecord{{}}}
@@ -166,7 +166,7 @@ func (h *hostileWorker) randomPlan() *workpb.Plan {
 	case 1:
 		p.Fragments[0].Cuts = []int64{h.edgeValue(), h.edgeValue()}
 	case 2:
-		p.Stages[0].Cut = &workpb.Cut{Rule: workpb.CutRule(h.edgeValue()), Size: h.edgeValue(), MaxFiles: uint32(h.edgeValue())}
+		p.Stages[0].Cut = &workpb.CutPolicy{Rule: workpb.CutRule(h.edgeValue()), Size: h.edgeValue(), MaxFiles: uint32(h.edgeValue())}
 	case 3:
 		p.Stages[0].Output = workpb.OutputKind(h.edgeValue())
 	case 4:
@@ -179,7 +179,7 @@ func (h *hostileWorker) randomPlan() *workpb.Plan {
 
 // attach begins another session.
 func (h *hostileWorker) attach() {
-	a := &workpb.Attach{Protocol: protocol.Version, Worker: []string{"w", "x"}[h.pick(2)], Slots: uint32(1 + h.pick(8)), Processors: []string{"command:*"}}
+	a := &workpb.Attach{ProtocolVersion: protocol.Version, Worker: []string{"w", "x"}[h.pick(2)], Slots: uint32(1 + h.pick(8)), Processors: []string{"command:*"}}
 	if h.pick(2) == 0 {
 		a.Incarnation, a.Zone = uint64(h.edgeValue()), h.randomName()
 	}
@@ -206,15 +206,15 @@ func (h *hostileWorker) sendRequest() {
 	if h.activeSession == nil {
 		return
 	}
-	r := &workpb.SessionRequest{Drain: h.pick(30) == 1}
+	r := &workpb.SessionRequest{IsDraining: h.pick(30) == 1}
 	if h.pick(2) == 0 {
-		r.Credit = &workpb.Credit{Leases: uint32(h.edgeValue()), Ahead: &durationpb.Duration{Seconds: h.edgeValue()}}
+		r.Credit = &workpb.Credit{Leases: uint32(h.edgeValue()), MaxPrefetchDuration: &durationpb.Duration{Seconds: h.edgeValue()}}
 	}
 	if h.pick(3) == 0 {
 		r.Heartbeat = &workpb.Heartbeat{Sequence: uint64(h.edgeValue()), Progress: []*workpb.Progress{{Fence: h.randomFence(), Records: h.edgeValue()}}}
 		p := r.Heartbeat.Progress[0]
-		p.ShareDone = math.Float32frombits(uint32(p.Records)) // the bit pattern of -1 is a NaN
-		p.Stream = &pb.StreamStatus{Lag: &durationpb.Duration{Seconds: p.Records}, EpochRecords: p.ShareDone}
+		p.FractionDone = math.Float32frombits(uint32(p.Records)) // the bit pattern of -1 is a NaN
+		p.Stream = &pb.StreamStatus{Lag: &durationpb.Duration{Seconds: p.Records}, EpochRecords: p.FractionDone}
 		h.clearRandomField(p)
 	}
 	for range h.pick(3) {
@@ -272,7 +272,7 @@ func (h *hostileWorker) submit() {
 		r.KeepFor = durationpb.New(0)
 	}
 	e := wire.BuildSubmittedEvent(r, nil, h.randomName())
-	e.Settings.Restartable = true
+	e.Settings.IsRestartable = true
 	h.applyEvent(e)
 }
 

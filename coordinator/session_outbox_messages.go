@@ -11,14 +11,14 @@ import (
 
 // countItems returns the number of items in a message.
 func countItems(m *workpb.SessionResponse) int {
-	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) +
-		len(m.EndedJobs) + len(m.StoppedJobs) + len(m.Permits) + len(m.EndedStages)
-	n += len(m.Migrate) + len(m.PartnerJobs)
+	n := len(m.JobContexts) + len(m.Grants) + len(m.Acks) + len(m.Revokes) +
+		len(m.EndedJobs) + len(m.StoppedJobs) + len(m.GrantedPermits) + len(m.EndedStages)
+	n += len(m.JobsToMigrate) + len(m.PartnerJobs)
 	// The lists of objects count as one item, because they may be longer than the queue's limit.
-	if len(m.DropHeld)+len(m.Repair) > 0 {
+	if len(m.LocalOutputsToDrop)+len(m.ObjectsToRepair) > 0 {
 		n++
 	}
-	if m.Attached != nil || m.Bans != nil || m.Heartbeat != 0 || m.Drain || m.Warning+m.StoreProbe != "" {
+	if m.Attached != nil || m.Bans != nil || m.AckedHeartbeat != 0 || m.Drain || m.Warning+m.StoreProbe != "" {
 		n++
 	}
 	return n
@@ -30,7 +30,7 @@ func countItems(m *workpb.SessionResponse) int {
 func reopensEndedJob(m, later *workpb.SessionResponse) bool {
 	hasEnded := func(job uint64) bool { return slices.Contains(m.EndedJobs, job) }
 	return slices.ContainsFunc(later.PartnerJobs, hasEnded) ||
-		slices.ContainsFunc(later.Jobs, func(c *workpb.JobContext) bool { return hasEnded(c.GetJob()) })
+		slices.ContainsFunc(later.JobContexts, func(c *workpb.JobContext) bool { return hasEnded(c.GetJob()) })
 }
 
 // mergeMessages appends a later message to m.
@@ -38,24 +38,24 @@ func mergeMessages(m, later *workpb.SessionResponse) {
 	if later.Attached != nil {
 		m.Attached = later.Attached
 	}
-	m.Heartbeat = max(m.Heartbeat, later.Heartbeat)
+	m.AckedHeartbeat = max(m.AckedHeartbeat, later.AckedHeartbeat)
 	m.Drain = m.Drain || later.Drain
 	m.Warning = cmp.Or(later.Warning, m.Warning)
 	m.StoreProbe = cmp.Or(later.StoreProbe, m.StoreProbe)
 	m.Bans = cmp.Or(later.Bans, m.Bans)
-	if later.DrainWithin != nil {
-		m.DrainWithin = later.DrainWithin
+	if later.DrainTimeout != nil {
+		m.DrainTimeout = later.DrainTimeout
 	}
-	m.Jobs = append(m.Jobs, later.Jobs...)
+	m.JobContexts = append(m.JobContexts, later.JobContexts...)
 	m.Grants = append(m.Grants, later.Grants...)
 	m.Acks = append(m.Acks, later.Acks...)
 	m.Revokes = append(m.Revokes, later.Revokes...)
-	m.Permits = append(m.Permits, later.Permits...)
+	m.GrantedPermits = append(m.GrantedPermits, later.GrantedPermits...)
 	m.EndedStages = append(m.EndedStages, later.EndedStages...)
-	m.Migrate = append(m.Migrate, later.Migrate...)
+	m.JobsToMigrate = append(m.JobsToMigrate, later.JobsToMigrate...)
 	m.PartnerJobs = append(m.PartnerJobs, later.PartnerJobs...)
-	m.Repair = append(m.Repair, later.Repair...)
-	m.DropHeld = append(m.DropHeld, later.DropHeld...)
+	m.ObjectsToRepair = append(m.ObjectsToRepair, later.ObjectsToRepair...)
+	m.LocalOutputsToDrop = append(m.LocalOutputsToDrop, later.LocalOutputsToDrop...)
 	m.StoppedJobs = append(m.StoppedJobs, later.StoppedJobs...)
 	m.EndedJobs = append(m.EndedJobs, later.EndedJobs...)
 }
@@ -71,33 +71,33 @@ const (
 // approximate size of that message in bytes. Contexts are taken before their grants, grants before their
 // revocations, and ended jobs last.
 func takeMessagePrefix(m *workpb.SessionResponse, budgetBytes int) (first *workpb.SessionResponse) {
-	first = &workpb.SessionResponse{Attached: m.Attached, Heartbeat: m.Heartbeat, Drain: m.Drain, DrainWithin: m.DrainWithin}
+	first = &workpb.SessionResponse{Attached: m.Attached, AckedHeartbeat: m.AckedHeartbeat, Drain: m.Drain, DrainTimeout: m.DrainTimeout}
 	m.Attached = nil
-	m.Heartbeat = 0
+	m.AckedHeartbeat = 0
 	m.Drain = false
-	m.DrainWithin = nil
+	m.DrainTimeout = nil
 	first.Warning = m.Warning
 	m.Warning = ""
 	first.StoreProbe = m.StoreProbe
 	m.StoreProbe = ""
 	first.Bans = m.Bans
 	m.Bans = nil
-	first.Permits = m.Permits
-	m.Permits = nil
+	first.GrantedPermits = m.GrantedPermits
+	m.GrantedPermits = nil
 	first.EndedStages = m.EndedStages
 	m.EndedStages = nil
-	first.Migrate = m.Migrate
-	m.Migrate = nil
+	first.JobsToMigrate = m.JobsToMigrate
+	m.JobsToMigrate = nil
 	first.Acks, m.Acks = takeWithinBudget(&budgetBytes, m.Acks, ackSize)
 	// Take the stopped jobs before the grants, because a job's stop must arrive before the grants of its retry.
 	first.StoppedJobs, m.StoppedJobs = takeWithinBudget(&budgetBytes, m.StoppedJobs, jobIDSize)
 	first.PartnerJobs, m.PartnerJobs = takeWithinBudget(&budgetBytes, m.PartnerJobs, jobIDSize)
-	first.Jobs, m.Jobs = takeWithinBudget(&budgetBytes, m.Jobs, contextSize)
+	first.JobContexts, m.JobContexts = takeWithinBudget(&budgetBytes, m.JobContexts, contextSize)
 	first.Grants, m.Grants = takeWithinBudget(&budgetBytes, m.Grants, leaseSize)
 	first.Revokes, m.Revokes = takeWithinBudget(&budgetBytes, m.Revokes, revokeSize)
 	first.EndedJobs, m.EndedJobs = takeWithinBudget(&budgetBytes, m.EndedJobs, jobIDSize)
-	first.DropHeld, m.DropHeld = takeWithinBudget(&budgetBytes, m.DropHeld, objectNameSize)
-	first.Repair, m.Repair = takeWithinBudget(&budgetBytes, m.Repair, objectNameSize)
+	first.LocalOutputsToDrop, m.LocalOutputsToDrop = takeWithinBudget(&budgetBytes, m.LocalOutputsToDrop, objectNameSize)
+	first.ObjectsToRepair, m.ObjectsToRepair = takeWithinBudget(&budgetBytes, m.ObjectsToRepair, objectNameSize)
 	return first
 }
 
@@ -113,7 +113,7 @@ func takeWithinBudget[T any](budgetBytes *int, list []T, size func(T) int) (firs
 	return list, nil
 }
 
-func ackSize(a *workpb.OutcomeAck) int { return itemOverheadBytes + len(a.Refused) }
+func ackSize(a *workpb.OutcomeAck) int { return itemOverheadBytes + len(a.RefusalReason) }
 
 // contextSize returns the size of a context. It computes the size only once, because many messages share the
 // context and it never changes.
@@ -123,7 +123,7 @@ func contextSize(c *workpb.JobContext) int {
 
 func leaseSize(l *workpb.Lease) int {
 	// A typical lease is small, so skip measuring it.
-	if len(l.Splits) <= 1 && len(l.Inputs)+len(l.Tables) == 0 {
+	if len(l.Splits) <= 1 && len(l.Inputs)+len(l.TableOutputs) == 0 {
 		return estimatedLeaseBytes + len(l.Splits)*estimatedSplitBytes
 	}
 	return proto.Size(l)

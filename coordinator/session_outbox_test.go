@@ -15,12 +15,12 @@ import (
 
 func TestOutbox_MergesQueuedOrders(t *testing.T) {
 	b := newOutbox(100)
-	putOrders(t, b, &workpb.SessionResponse{Grants: numberedLeases(0, 2), Heartbeat: 3})
-	putOrders(t, b, &workpb.SessionResponse{Grants: numberedLeases(2, 3), Acks: []*workpb.OutcomeAck{{}}, Heartbeat: 4})
-	putOrders(t, b, &workpb.SessionResponse{Drain: true, DrainWithin: durationpb.New(5), EndedJobs: []uint64{7}})
+	putOrders(t, b, &workpb.SessionResponse{Grants: numberedLeases(0, 2), AckedHeartbeat: 3})
+	putOrders(t, b, &workpb.SessionResponse{Grants: numberedLeases(2, 3), Acks: []*workpb.OutcomeAck{{}}, AckedHeartbeat: 4})
+	putOrders(t, b, &workpb.SessionResponse{Drain: true, DrainTimeout: durationpb.New(5), EndedJobs: []uint64{7}})
 	m := takeOrders(t, b)
 	if got := leaseNumbers(m); !slices.Equal(got, []uint64{0, 1, 2}) || len(m.Acks) != 1 ||
-		m.Heartbeat != 4 || !m.Drain || m.DrainWithin.GetNanos() != 5 || !slices.Equal(m.EndedJobs, []uint64{7}) {
+		m.AckedHeartbeat != 4 || !m.Drain || m.DrainTimeout.GetNanos() != 5 || !slices.Equal(m.EndedJobs, []uint64{7}) {
 		t.Fatalf("got %v, want all queued orders", m)
 	}
 }
@@ -46,13 +46,13 @@ func TestOutbox_SplitsLargeMessageInOrder(t *testing.T) {
 	const n = 10_000
 	b := newOutbox(2 * n)
 	jobs := []*workpb.JobContext{{Digest: "a"}}
-	putOrders(t, b, &workpb.SessionResponse{Jobs: jobs, Grants: numberedLeases(0, n), Heartbeat: 9, EndedJobs: []uint64{1}})
+	putOrders(t, b, &workpb.SessionResponse{JobContexts: jobs, Grants: numberedLeases(0, n), AckedHeartbeat: 9, EndedJobs: []uint64{1}})
 	var got []uint64
 	for i := 0; ; i++ {
 		m := takeOrders(t, b)
 		got = append(got, leaseNumbers(m)...)
-		if first := i == 0; first != (m.Heartbeat == 9) || first != (len(m.Jobs) == 1) {
-			t.Fatalf("message %d: %d contexts, heartbeat %d", i, len(m.Jobs), m.Heartbeat)
+		if first := i == 0; first != (m.AckedHeartbeat == 9) || first != (len(m.JobContexts) == 1) {
+			t.Fatalf("message %d: %d contexts, heartbeat %d", i, len(m.JobContexts), m.AckedHeartbeat)
 		}
 		if size := leaseSize(m.Grants[0]) * len(m.Grants); size > targetWorkerMessageBytes+estimatedLeaseBytes {
 			t.Fatalf("message %d holds about %d bytes", i, size)
@@ -80,7 +80,7 @@ func TestOutbox_FailsWhenLimitIsExceeded(t *testing.T) {
 func TestOutbox_UnmergedMessagesCountTowardLimit(t *testing.T) {
 	b := newOutbox(16)
 	for range 16 {
-		if b.Put(&workpb.SessionResponse{Jobs: []*workpb.JobContext{{Job: 1}}, EndedJobs: []uint64{1}}) != nil {
+		if b.Put(&workpb.SessionResponse{JobContexts: []*workpb.JobContext{{Job: 1}}, EndedJobs: []uint64{1}}) != nil {
 			return
 		}
 	}
@@ -109,8 +109,8 @@ func TestOutbox_TakeEndsOnCancellation(t *testing.T) {
 func TestOutbox_QueuedHeartbeatsCountOnce(t *testing.T) {
 	b := newOutbox(16)
 	for i := range uint64(1000) {
-		putOrders(t, b, &workpb.SessionResponse{Heartbeat: 2*i + 1})
-		putOrders(t, b, &workpb.SessionResponse{Heartbeat: 2*i + 2})
+		putOrders(t, b, &workpb.SessionResponse{AckedHeartbeat: 2*i + 1})
+		putOrders(t, b, &workpb.SessionResponse{AckedHeartbeat: 2*i + 2})
 		takeOrders(t, b)
 	}
 }
@@ -134,7 +134,7 @@ func takeOrders(t *testing.T, b *outbox) *workpb.SessionResponse {
 func numberedLeases(from, to uint64) []*workpb.Lease {
 	var ls []*workpb.Lease
 	for i := from; i < to; i++ {
-		ls = append(ls, &workpb.Lease{Fence: &workpb.Fence{Lease: i}, Context: fmt.Sprint("c", i)})
+		ls = append(ls, &workpb.Lease{Fence: &workpb.Fence{LeaseNumber: i}, ContextDigest: fmt.Sprint("c", i)})
 	}
 	return ls
 }
@@ -142,7 +142,7 @@ func numberedLeases(from, to uint64) []*workpb.Lease {
 func leaseNumbers(m *workpb.SessionResponse) []uint64 {
 	var ids []uint64
 	for _, l := range m.Grants {
-		ids = append(ids, l.GetFence().GetLease())
+		ids = append(ids, l.GetFence().GetLeaseNumber())
 	}
 	return ids
 }
@@ -150,13 +150,13 @@ func leaseNumbers(m *workpb.SessionResponse) []uint64 {
 func TestOutbox_SendsJobEndBeforeNewContext(t *testing.T) {
 	b := newOutbox(100)
 	one, two := &workpb.JobContext{Job: 7, Digest: "one"}, &workpb.JobContext{Job: 7, Digest: "two"}
-	putOrders(t, b, &workpb.SessionResponse{Jobs: []*workpb.JobContext{one}, Grants: numberedLeases(0, 1)})
+	putOrders(t, b, &workpb.SessionResponse{JobContexts: []*workpb.JobContext{one}, Grants: numberedLeases(0, 1)})
 	putOrders(t, b, &workpb.SessionResponse{EndedJobs: []uint64{7}})
-	putOrders(t, b, &workpb.SessionResponse{Jobs: []*workpb.JobContext{two}, Grants: numberedLeases(1, 2)})
-	if m := takeOrders(t, b); len(m.Jobs) != 1 || m.Jobs[0] != one || len(m.EndedJobs) != 1 {
+	putOrders(t, b, &workpb.SessionResponse{JobContexts: []*workpb.JobContext{two}, Grants: numberedLeases(1, 2)})
+	if m := takeOrders(t, b); len(m.JobContexts) != 1 || m.JobContexts[0] != one || len(m.EndedJobs) != 1 {
 		t.Errorf("first message: got %v, want the old context and the job's end", m)
 	}
-	if m := takeOrders(t, b); len(m.Jobs) != 1 || m.Jobs[0] != two || len(m.EndedJobs) != 0 {
+	if m := takeOrders(t, b); len(m.JobContexts) != 1 || m.JobContexts[0] != two || len(m.EndedJobs) != 0 {
 		t.Errorf("second message: got %v, want the new context and no end", m)
 	}
 }
@@ -165,7 +165,7 @@ func TestOutbox_SendsTheLatestBans(t *testing.T) {
 	b := newOutbox(100)
 	putOrders(t, b, &workpb.SessionResponse{Bans: &workpb.Bans{Names: []string{"ben"}}})
 	putOrders(t, b, &workpb.SessionResponse{Bans: &workpb.Bans{}})
-	putOrders(t, b, &workpb.SessionResponse{Heartbeat: 1})
+	putOrders(t, b, &workpb.SessionResponse{AckedHeartbeat: 1})
 	if m := takeOrders(t, b); m.Bans == nil || len(m.Bans.Names) > 0 {
 		t.Fatalf("got %v, want an empty list of bans", m)
 	}

@@ -58,15 +58,15 @@ func (r *requestReassembler) Recv() (*workpb.SessionRequest, error) {
 // addChunk adds a message to the pieces so far. It returns the complete request, or nil if more pieces follow.
 func (r *requestReassembler) addChunk(m *workpb.SessionRequest) (*workpb.SessionRequest, error) {
 	switch {
-	case r.partialRequest == nil && len(m.GetPiece()) == 0:
+	case r.partialRequest == nil && len(m.GetChunk()) == 0:
 		return m, nil
-	case len(m.GetPiece()) == 0:
+	case len(m.GetChunk()) == 0:
 		return nil, rpc.Errorf(api.Invalid, "the worker sent a request between the pieces of another one")
-	case len(r.partialRequest)+len(m.GetPiece()) > protocol.MaxMessageBytes:
+	case len(r.partialRequest)+len(m.GetChunk()) > protocol.MaxMessageBytes:
 		return nil, rpc.Errorf(api.Full, "the worker sent a request of more than %d bytes", protocol.MaxMessageBytes)
 	}
-	r.partialRequest = append(r.partialRequest, m.GetPiece()...)
-	if !m.GetLastPiece() {
+	r.partialRequest = append(r.partialRequest, m.GetChunk()...)
+	if !m.GetIsLastChunk() {
 		return nil, nil
 	}
 	whole := &workpb.SessionRequest{}

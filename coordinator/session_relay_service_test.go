@@ -29,7 +29,7 @@ func TestRelay_RequiresLiveStreamLease(t *testing.T) {
 			s.Source, s.Follow, s.Sink = &pb.Source{Files: []string{"/in"}}, &pb.Follow{}, &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}
 		})
 		p := newPlan(9)
-		p.Stages[0].Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}
+		p.Stages[0].Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}
 		f.reportPlan(p)
 		drives := f.nextGrant()
 		f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Progress: []*workpb.Progress{{Fence: drives.Fence, Stream: &pb.StreamStatus{WantedSlots: 2}}}}})

@@ -55,7 +55,7 @@ func (s remoteHostStream) Recv() (*workpb.SessionRequest, error) {
 		return nil, err
 	}
 	// Drop any piece that is nested in the reassembled request, because its content would escape the checks.
-	request.Piece = nil
+	request.Chunk = nil
 	hasPlan := func(o *workpb.Outcome) bool { return o.GetPlan() != nil }
 	if slices.ContainsFunc(request.GetOutcomes(), hasPlan) || slices.ContainsFunc(request.GetAttach().GetOutcomes(), hasPlan) {
 		return nil, rpc.Errorf(api.Forbidden, "a host may not plan")

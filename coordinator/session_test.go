@@ -23,7 +23,7 @@ import (
 func TestSession_MustBeginWithValidAttach(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		good := func(change func(*workpb.Attach)) *workpb.SessionRequest {
-			a := &workpb.Attach{Protocol: protocol.Version, Worker: "w", Session: 1, Slots: 1}
+			a := &workpb.Attach{ProtocolVersion: protocol.Version, Worker: "w", Session: 1, Slots: 1}
 			change(a)
 			return &workpb.SessionRequest{Attach: a}
 		}
@@ -48,18 +48,18 @@ func TestSession_MustBeginWithValidAttach(t *testing.T) {
 
 // newHeldLease returns the message with which a worker reports that it is running a lease.
 func newHeldLease(l *workpb.Lease) *workpb.HeldLease {
-	return &workpb.HeldLease{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Slots: l.GetSlots(), Started: true}
+	return &workpb.HeldLease{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Slots: l.GetSlots(), HasStarted: true}
 }
 
 func TestSession_AcknowledgesHeartbeats(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w", 1)
-		if a := f.received.Attached; a.GetLease().AsDuration() != 10*time.Second || a.GetHeartbeat().AsDuration() != time.Second || a.GetTerm() == 0 {
+		if a := f.received.Attached; a.GetLeaseDuration().AsDuration() != 10*time.Second || a.GetHeartbeatInterval().AsDuration() != time.Second || a.GetTerm() == 0 {
 			t.Errorf("got %v, want the default lease and heartbeat, and a term", a)
 		}
 		for i := range uint64(3) {
 			f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: i + 1}})
-			f.receiveUntil(func() bool { return f.received.Heartbeat == i+1 })
+			f.receiveUntil(func() bool { return f.received.AckedHeartbeat == i+1 })
 		}
 	})
 }
@@ -73,21 +73,21 @@ func TestSession_NewerReplacesOlderAndKeepsLeases(t *testing.T) {
 
 		newer := w.openSession()
 		newer.handshake(&workpb.Attach{
-			Protocol: protocol.Version, Worker: "w", Session: 2, Slots: 1, Processors: []string{"command:*"},
+			ProtocolVersion: protocol.Version, Worker: "w", Session: 2, Slots: 1, Processors: []string{"command:*"},
 			Leases: []*workpb.HeldLease{newHeldLease(held)},
 		})
 		w.wantError("the previous session", old.awaitSessionEnd(), api.Stale)
-		if keep := newer.received.Attached.GetKeep(); len(keep) != 1 || keep[0].GetLease() != held.GetFence().GetLease() {
+		if keep := newer.received.Attached.GetLeasesToKeep(); len(keep) != 1 || keep[0].GetLeaseNumber() != held.GetFence().GetLeaseNumber() {
 			t.Errorf("the lease that the worker holds is not kept: %v", newer.received.Attached)
 		}
 		stale := w.openSession()
-		stale.send(&workpb.SessionRequest{Attach: &workpb.Attach{Protocol: protocol.Version, Worker: "w", Session: 1, Slots: 1}})
+		stale.send(&workpb.SessionRequest{Attach: &workpb.Attach{ProtocolVersion: protocol.Version, Worker: "w", Session: 1, Slots: 1}})
 		w.wantError("an older session", stale.awaitSessionEnd(), api.Stale)
 
 		o := newOutcome(held, "")
 		o.Plan = newPlan(1)
 		newer.report(o)
-		if a := newer.nextAck(); a.GetRefused() != "" {
+		if a := newer.nextAck(); a.GetRefusalReason() != "" {
 			t.Errorf("the plan was refused: %v", a)
 		}
 		newer.sendCredit(1)
@@ -219,7 +219,7 @@ func TestSession_ReconnectReportsEndedJobs(t *testing.T) {
 		_, err := w.client.Cancel(w.ctx, ended.GetId(), "")
 		must.OK(w, err)
 		back := w.openSession()
-		back.handshake(&workpb.Attach{Protocol: protocol.Version, Worker: "w", Session: 2, Slots: 1, Jobs: []uint64{first, second, 99}})
+		back.handshake(&workpb.Attach{ProtocolVersion: protocol.Version, Worker: "w", Session: 2, Slots: 1, Jobs: []uint64{first, second, 99}})
 		back.receiveUntil(func() bool { return len(back.received.EndedJobs) > 1 })
 		if got := back.received.EndedJobs; !slices.Equal(got, []uint64{first, 99}) {
 			t.Errorf("got the ended jobs %v, want %d and 99 (%s still runs)", got, first, lives.GetId())
@@ -237,13 +237,13 @@ func TestSession_JobEndGoesOnlyToWorkersWithItsData(t *testing.T) {
 		had.hangUp()
 		synctest.Wait()
 		back := w.openSession()
-		back.handshake(&workpb.Attach{Protocol: protocol.Version, Worker: "had", Session: 2, Slots: 1, Jobs: []uint64{number}})
+		back.handshake(&workpb.Attach{ProtocolVersion: protocol.Version, Worker: "had", Session: 2, Slots: 1, Jobs: []uint64{number}})
 		idle := w.attach("idle", 1)
 		_, err := w.client.Cancel(w.ctx, job.GetId(), "")
 		must.OK(w, err)
 		back.receiveUntil(func() bool { return slices.Equal(back.received.EndedJobs, []uint64{number}) })
 		idle.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}})
-		idle.receiveUntil(func() bool { return idle.received.Heartbeat == 1 })
+		idle.receiveUntil(func() bool { return idle.received.AckedHeartbeat == 1 })
 		if len(idle.received.EndedJobs) > 0 {
 			t.Errorf("a worker without data of the job got the ended jobs %v", idle.received.EndedJobs)
 		}
@@ -260,18 +260,18 @@ func TestChunkedRequest_DeliversLargePlan(t *testing.T) {
 		encoded, err := proto.Marshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
 		must.OK(w, err)
 		for piece := range slices.Chunk(encoded, protocol.MaxPieceBytes) {
-			f.send(&workpb.SessionRequest{Piece: piece, LastPiece: len(piece) < protocol.MaxPieceBytes})
+			f.send(&workpb.SessionRequest{Chunk: piece, IsLastChunk: len(piece) < protocol.MaxPieceBytes})
 		}
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_RUNNING)
 
-		f.send(&workpb.SessionRequest{Piece: encoded[:1]})
+		f.send(&workpb.SessionRequest{Chunk: encoded[:1]})
 		f.sendCredit(1)
 		w.wantError("a request between pieces", f.awaitSessionEnd(), api.Invalid)
 	})
 }
 
 func TestChunkedRequest_HasSizeLimit(t *testing.T) {
-	piece := &workpb.SessionRequest{Piece: make([]byte, protocol.MaxPieceBytes)}
+	piece := &workpb.SessionRequest{Chunk: make([]byte, protocol.MaxPieceBytes)}
 	if _, err := (&requestReassembler{sessionStream: repeatingStream{request: piece}}).Recv(); err == nil || api.CodeOf(err) != api.Full {
 		t.Errorf("endless pieces: got %v, want Full", err)
 	}
@@ -298,9 +298,9 @@ func TestChunkedRequest_RenewsLeasesWhileArriving(t *testing.T) {
 		must.OK(w, err)
 		for piece := range slices.Chunk(encoded, 1000) {
 			advanceTime(time.Second)
-			f.send(&workpb.SessionRequest{Piece: piece, LastPiece: len(piece) < 1000})
+			f.send(&workpb.SessionRequest{Chunk: piece, IsLastChunk: len(piece) < 1000})
 		}
-		if a := f.nextAck(); a.GetRefused() != "" || len(f.received.Revokes) > 0 {
+		if a := f.nextAck(); a.GetRefusalReason() != "" || len(f.received.Revokes) > 0 {
 			t.Errorf("the lease has ended: %v, %v", a, f.received.Revokes)
 		}
 	})
@@ -316,7 +316,7 @@ func TestStoreProbe_CreatedLateReachesAttachedWorkers(t *testing.T) {
 		failing.Set(storetest.Odds{})
 		advanceTime(time.Second)
 		early.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}})
-		early.receiveUntil(func() bool { return early.received.Heartbeat == 1 })
+		early.receiveUntil(func() bool { return early.received.AckedHeartbeat == 1 })
 		probe := early.received.GetStoreProbe()
 		content, err := store.ReadAll(w.ctx, failing, probe, 0, -1)
 		if late := w.attach("late", 1).received.Attached; err != nil || string(content) != probe || late.GetStoreProbe() != probe {

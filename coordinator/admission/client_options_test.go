@@ -22,10 +22,10 @@ func TestClientOptions_MergesRepeatedOptions(t *testing.T) {
 		paths[fmt.Sprint("/link/", i)] = fmt.Sprint("/data/", i)
 	}
 	r := &pb.SubmitJobRequest{}
-	jobspec.WithClientOptions(&workpb.ClientOptions{RealPaths: paths, Rereads: true})(r)
-	jobspec.WithClientOptions(&workpb.ClientOptions{LocalTimeZone: true})(r)
+	jobspec.WithClientOptions(&workpb.ClientOptions{RealPaths: paths, CanReread: true})(r)
+	jobspec.WithClientOptions(&workpb.ClientOptions{UsesLocalTimeZone: true})(r)
 	got, err := DecodeClientOptions(r)
-	if err != nil || !proto.Equal(got, &workpb.ClientOptions{RealPaths: paths, Rereads: true, LocalTimeZone: true}) {
+	if err != nil || !proto.Equal(got, &workpb.ClientOptions{RealPaths: paths, CanReread: true, UsesLocalTimeZone: true}) {
 		t.Errorf("got %.200v and the error %v", got, err)
 	}
 }

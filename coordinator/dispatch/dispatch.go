@@ -186,7 +186,7 @@ func (d *Dispatcher) revokeHeldGrant(r ledger.Revoke) {
 	}
 	lease := d.heldGrants[r.Fence]
 	delete(d.heldGrants, r.Fence)
-	if !lease.SlotSharer {
+	if !lease.SharesSlot {
 		d.creditRefunds = append(d.creditRefunds, ledger.CreditGranted{Worker: r.Worker, Session: r.Session, Leases: 1, IsRefund: true})
 	}
 }

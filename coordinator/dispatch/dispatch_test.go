@@ -55,7 +55,7 @@ func TestGrant_HeldUntilFactsAreDurable(t *testing.T) {
 		{"its job is gone", false, []ledger.Event{grant(2, 1), grant(2, 2)}, "durable"},
 	} {
 		l := ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 1)
-		l.Step(1, 0, ledger.JobSubmitted{Settings: &facts.Settings{}})
+		l.Step(1, 0, ledger.JobSubmitted{Settings: &facts.JobSettings{}})
 		s := &fakeShell{}
 		d := New(l, 1, s, s)
 		d.IsStoreStalled = c.stalled

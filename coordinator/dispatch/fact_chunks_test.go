@@ -10,7 +10,7 @@ import (
 )
 
 func TestReplica_DropsChunksOfIncompleteFact(t *testing.T) {
-	large := &facts.JobAdded{Settings: &facts.Settings{}, Spec: bytes.Repeat([]byte("x"), 2*consensus.MaxFactBytes)}
+	large := &facts.JobAdded{Settings: &facts.JobSettings{}, Spec: bytes.Repeat([]byte("x"), 2*consensus.MaxFactBytes)}
 	whole := encodeFacts([]state.Fact{large})
 	term := encodeFacts([]state.Fact{&facts.TermBegan{Term: 2}})
 	replica := Replica{State: state.New()}

@@ -54,7 +54,7 @@ func newSlowLeader() *slowLeader {
 	s.Dispatcher = New(l, 0, &s.fakeLog, s)
 	s.attach("a", 1)
 	s.HandleEvent(ledger.CreditGranted{Worker: "a", Session: 1, Leases: 2})
-	s.HandleEvent(ledger.JobSubmitted{Settings: &facts.Settings{MaxAttempts: 1}})
+	s.HandleEvent(ledger.JobSubmitted{Settings: &facts.JobSettings{MaxAttempts: 1}})
 	s.writeLog()
 
 	planning := s.sentGrants[0].Lease
@@ -63,7 +63,7 @@ func newSlowLeader() *slowLeader {
 		Fence: planning.Fence, Kind: planning.Kind, Range: planning.Range, Class: model.ClassDone,
 		Plan: &workpb.Plan{
 			Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: 1}},
-			Stages:    []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}, Requires: []string{"command:x"}}},
+			Stages:    []*workpb.StagePlan{{Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}, Requires: []string{"command:x"}}},
 		},
 	}}})
 	return s

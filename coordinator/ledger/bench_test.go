@@ -40,15 +40,15 @@ func benchmarkBatch(b *testing.B, size, stages int) {
 		step(ledger.WorkerAttached{Hello: workers.Hello{ID: id, Session: 1, Slots: 4}})
 		step(ledger.CreditGranted{Worker: id, Session: 1, Leases: 8, MaxPrefetchDuration: 1e9})
 	}
-	step(ledger.JobSubmitted{Settings: &facts.Settings{}})
+	step(ledger.JobSubmitted{Settings: &facts.JobSettings{}})
 	fragment := &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: 1 << 40}
 	report := func(g ledger.Grant) {
 		o := &workpb.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: model.ClassDone, Elapsed: durationpb.New(1000)}
 		if g.Lease.Kind == model.KindPlan {
 			o.Plan = &workpb.Plan{Fragments: []*workpb.Fragment{fragment}, Stages: slices.Repeat([]*workpb.StagePlan{{Scan: &workpb.Scan{}}}, stages)}
-			o.Plan.Stages[stages-1] = &workpb.StagePlan{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 10}}
+			o.Plan.Stages[stages-1] = &workpb.StagePlan{Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 10}}
 		} else {
-			o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: 10, Data: []byte("0123456789")}
+			o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, BatchCount: 1, Bytes: 10, InlineData: []byte("0123456789")}
 		}
 		step(ledger.OutcomesReported{Worker: g.Worker, Session: 1, Outcomes: []*workpb.Outcome{o}})
 		step(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1, MaxPrefetchDuration: 1e9})

@@ -41,6 +41,6 @@ func (l *Ledger) HasWallClockJumped(at, wall model.Time) bool {
 
 func (l *Ledger) handleWallClockRead(e WallClockRead) {
 	if l.HasWallClockJumped(l.now, e.WallTime) {
-		l.logFact(&facts.SkewSet{At: int64(l.now), Skew: int64(e.WallTime.Sub(l.now))})
+		l.logFact(&facts.ClockSkewSet{At: int64(l.now), Skew: int64(e.WallTime.Sub(l.now))})
 	}
 }

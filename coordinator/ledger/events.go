@@ -24,7 +24,7 @@ type (
 		Key string
 		// IsTemporaryKey: the client generated Key itself, only so that it can safely repeat its call.
 		IsTemporaryKey bool
-		Settings       *facts.Settings
+		Settings       *facts.JobSettings
 		// Spec is the job as its user wrote it. Equal jobs have equal bytes.
 		Spec     []byte
 		PlanOnly bool
@@ -59,7 +59,7 @@ type (
 	JobRetried struct {
 		Job model.JobID
 		// The remaining fields have the same meaning as in facts.JobReopened.
-		Revision           *facts.Revision
+		Revision           *facts.JobRevision
 		DiscardFailedRetry bool
 		RequestID          string
 		RequestHash        uint64

@@ -82,7 +82,7 @@ func (l *Ledger) reconcileInheritedStarts(worker *workers.Worker, e WorkerAttach
 		}
 		switch fence := model.FenceFromProto(start.Fence); {
 		case slices.ContainsFunc(e.Outcomes, func(o *workpb.Outcome) bool { return model.FenceFromProto(o.Fence) == fence }):
-			l.tryAdoptLease(worker, &workpb.HeldLease{Fence: start.Fence, Kind: model.KindProcess, Range: start.Range, Started: true})
+			l.tryAdoptLease(worker, &workpb.HeldLease{Fence: start.Fence, Kind: model.KindProcess, Range: start.Range, HasStarted: true})
 		case slices.ContainsFunc(e.Leases, func(h *workpb.HeldLease) bool { return model.FenceFromProto(h.Fence) == fence }):
 		case start.Incarnation == worker.Incarnation:
 			l.logFact(&facts.RangeStarted{Range: start.Range})

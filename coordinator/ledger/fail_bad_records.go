@@ -78,11 +78,11 @@ func (l *Ledger) handleBisectOutcome(batch *batch, outcome *workpb.Outcome) {
 		batch.lastErr.failure = outcome.Failure
 		batch.lastErr.reason = truncatedFailureMessage(outcome.Failure)
 	}
-	batch.isIndivisible = len(outcome.Cuts) == 0
+	batch.isIndivisible = len(outcome.SplitPoints) == 0
 	if batch.isIndivisible {
 		l.applyVerdict(batch, l.buildFailedBatch(batch).DecideAfterFailedBisect())
 	} else {
-		l.splitBatch(batch, outcome.Cuts)
+		l.splitBatch(batch, outcome.SplitPoints)
 	}
 	l.requeueJob(stage.job)
 }
@@ -90,7 +90,7 @@ func (l *Ledger) handleBisectOutcome(batch *batch, outcome *workpb.Outcome) {
 // splitBatch replaces a batch by its parts, which inherit its failures.
 func (l *Ledger) splitBatch(whole *batch, cuts []int64) {
 	stage := whole.stage
-	l.logFact(&facts.RangeSplit{Range: whole.inputRange().Proto(), Cuts: cuts})
+	l.logFact(&facts.RangeSplit{Range: whole.inputRange().Proto(), SplitPoints: cuts})
 	// Leases for the parts depend on the split, so they must become void if a failover loses this fact.
 	stage.requiredFacts = l.state.FactCount
 	whole.setPhase(batchDropped)

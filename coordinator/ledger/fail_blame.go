@@ -249,7 +249,7 @@ func (l *Ledger) retryOnOtherHost(batch *batch, worker *workers.Worker, attemptE
 	batch.usedExtraAttempt = true
 	l.logFailedAttempt(batch, &facts.RangeFailed{
 		Fence: attemptErr.fence.Proto(), Class: model.ClassRetryable, Detail: attemptErr.failure,
-		Call: batch.callRetriesExhausted, Host: worker.Host, CallRetries: attemptErr.callRetries,
+		ItemRetriesExhausted: batch.callRetriesExhausted, HostToAvoid: worker.Host, CallRetries: attemptErr.callRetries,
 	})
 	l.makeBatchReady(batch)
 }

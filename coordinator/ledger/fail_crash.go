@@ -31,7 +31,7 @@ func (l *Ledger) isolateCrashedBatch(lease *lease, took time.Duration) {
 	l.counters.countFailedAttempt(model.ClassCrashed)
 	job.unloggedSlotTime.Retried += took
 	batch.stage.bottleneckMeter.RecordFailedAttempt(took / time.Duration(max(lease.slots, 1)))
-	l.logFact(&facts.RangeCrashed{Kind: batch.kind, Range: batch.inputRange().Proto(), Alone: lease.hasWorkerToItself})
+	l.logFact(&facts.RangeCrashed{Kind: batch.kind, Range: batch.inputRange().Proto(), WasIsolated: lease.hasWorkerToItself})
 	batch.needsIsolation = true
 	batch.consecutiveLosses = 0
 	batch.crashCount++

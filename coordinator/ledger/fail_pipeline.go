@@ -19,7 +19,7 @@ const pendingFailureTimeout = time.Minute
 // pendingFailure is a failure that has not ended its job yet.
 type pendingFailure struct {
 	model.Range
-	fault            *facts.Fault
+	fault            *facts.JobFailure
 	precedesRowLimit bool // a later stage has a LIMIT, which may be reached without the failed range
 }
 
@@ -40,7 +40,7 @@ func (f *pendingFailure) lastAllowedPosition(stageIndex int) model.Position {
 
 // failJobAtBatch fails a job because of a failed batch. In a pipeline, the job may end only later, when the earlier stages
 // have finished their running batches.
-func (l *Ledger) failJobAtBatch(batch *batch, fault *facts.Fault) {
+func (l *Ledger) failJobAtBatch(batch *batch, fault *facts.JobFailure) {
 	stage := batch.stage
 	job := batch.stage.job
 	r := batch.inputRange()

@@ -210,16 +210,16 @@ func (l *Ledger) failJobWithReason(batch *batch, reason string, causes ...*pb.No
 	}
 	stage := batch.stage
 	lastErr := &batch.lastErr
-	fault := &facts.Fault{
-		Class:  lastErr.class,
-		Reason: reason,
-		Causes: causes,
-		Detail: lastErr.failure,
-		Spent:  batch.attemptsUsed >= stage.attemptsPerBatch() || stage.job.exceedsRetryBudget(),
+	fault := &facts.JobFailure{
+		Class:            lastErr.class,
+		Reason:           reason,
+		ReasonNotes:      causes,
+		Detail:           lastErr.failure,
+		RetriesExhausted: batch.attemptsUsed >= stage.attemptsPerBatch() || stage.job.exceedsRetryBudget(),
 	}
 	// The job has no retries, so don't report that its retries are used up. The extra call was not a retry.
 	if batch.callRetriesExhausted && stage.callPlan().GetRetries() == 0 {
-		fault.Spent = false
+		fault.RetriesExhausted = false
 	}
 	batch.fillFailureDetails(fault)
 	if first := l.firstLoggedFailure(batch); first != nil {
@@ -309,14 +309,14 @@ func (l *Ledger) unparkNeededBatch(stage *stage) {
 }
 
 // fillFailureDetails fills in the fields of a fault that identify the batch.
-func (b *batch) fillFailureDetails(fault *facts.Fault) {
+func (b *batch) fillFailureDetails(fault *facts.JobFailure) {
 	const maxInputs = 100 // the most input splits that are kept for replaying the batch
 	splits := b.sourceSplits()
 	fault.Kind = b.originalKind()
 	fault.Range = b.inputRange().Proto()
 	fault.Batch = b.number
 	fault.Attempt = max(b.lastErr.attemptNumber, 1)
-	fault.Inputs = slices.Clone(splits[:min(len(splits), maxInputs)])
+	fault.Splits = slices.Clone(splits[:min(len(splits), maxInputs)])
 }
 
 // originalKind returns the batch's original kind, even while the batch is being bisected or dead-lettered.

@@ -37,11 +37,11 @@ func (l *Ledger) postponeRetry(batch *batch, attemptErr attemptError, retry *wor
 	// Record the error without a worker, because no worker is blamed while the record has retries left.
 	batch.lastErr = attemptError{class: attemptErr.class, failure: attemptErr.failure, reason: attemptErr.reason, attemptNumber: attemptErr.attemptNumber}
 	l.logFact(&facts.RangeFailed{
-		Range:       batch.inputRange().Proto(),
-		Fence:       attemptErr.fence.Proto(),
-		Class:       attemptErr.class,
-		CallRetries: attemptErr.callRetries,
-		Postponed:   retry,
+		Range:          batch.inputRange().Proto(),
+		Fence:          attemptErr.fence.Proto(),
+		Class:          attemptErr.class,
+		CallRetries:    attemptErr.callRetries,
+		PostponedRetry: retry,
 	})
 	batch.factsRequiredToRetry = l.state.FactCount
 	l.delayUntilRetry(batch, retry)
@@ -51,5 +51,5 @@ func (l *Ledger) postponeRetry(batch *batch, attemptErr attemptError, retry *wor
 func (l *Ledger) delayUntilRetry(batch *batch, retry *workpb.PostponedRetry) {
 	batch.firstRetryNumber = retry.Number
 	batch.leasesGranted = max(batch.leasesGranted, retry.Number)
-	l.delayBatch(batch, max(retry.Pause.AsDuration(), 1))
+	l.delayBatch(batch, max(retry.Backoff.AsDuration(), 1))
 }

@@ -73,7 +73,7 @@ func (l *Ledger) recordFailedInvocation(batch *batch) {
 	stage := batch.stage
 	batch.lastErr.failure = l.annotateWithTriedHosts(batch, batch.lastErr.failure)
 	if stage.firstFailedInvocation == nil || int64(batch.from) < stage.firstFailedInvocation.Range.From {
-		stage.firstFailedInvocation = &facts.Fault{Class: batch.lastErr.class, Detail: batch.lastErr.failure}
+		stage.firstFailedInvocation = &facts.JobFailure{Class: batch.lastErr.class, Detail: batch.lastErr.failure}
 		batch.fillFailureDetails(stage.firstFailedInvocation)
 	}
 }
@@ -125,7 +125,7 @@ func (s *stage) reasonInvocationsMustSucceed() string {
 
 // checkFailedInvocations is called for an outcome that may complete the stage. It decides whether the stage's failed invocations make
 // the whole job fail, and returns the fault or nil.
-func (s *stage) checkFailedInvocations(outcome *workpb.Outcome) *facts.Fault {
+func (s *stage) checkFailedInvocations(outcome *workpb.Outcome) *facts.JobFailure {
 	if s.plan.GetInvocations() == nil || !s.mayCompleteWithRange(model.RangeFromProto(outcome.Range)) || !s.job.ExemptsFailedInvocations() {
 		return nil
 	}
@@ -184,12 +184,12 @@ func (j *job) badRecordsAddedBy(o *workpb.Outcome) int64 {
 
 // newInvocationsFailure returns the fault for a job that fails because of failed invocations. It includes the details of the
 // stage's first failed invocation, if this leader has seen that invocation.
-func (s *stage) newInvocationsFailure(cause *pb.Note) *facts.Fault {
-	fault := &facts.Fault{Class: model.ClassRetryable}
+func (s *stage) newInvocationsFailure(cause *pb.Note) *facts.JobFailure {
+	fault := &facts.JobFailure{Class: model.ClassRetryable}
 	if s.firstFailedInvocation != nil {
 		fault = model.ShallowCopy(s.firstFailedInvocation)
 	}
 	fault.Reason = cause.Text
-	fault.Causes = []*pb.Note{cause}
+	fault.ReasonNotes = []*pb.Note{cause}
 	return fault
 }

@@ -13,7 +13,7 @@ import (
 
 // liveJobUsingBookmark takes the settings of a job, and returns the live job that already uses the same bookmark, or 0. A
 // stream does not conflict with the streams that replace it, because they share its bookmark.
-func (l *Ledger) liveJobUsingBookmark(settings *facts.Settings) model.JobID {
+func (l *Ledger) liveJobUsingBookmark(settings *facts.JobSettings) model.JobID {
 	for job := range l.state.JobsUsingBookmark(settings) {
 		if !job.Phase.HasEnded() && !isInReplacementChain(job, settings) {
 			return job.ID
@@ -24,10 +24,10 @@ func (l *Ledger) liveJobUsingBookmark(settings *facts.Settings) model.JobID {
 
 // livePredecessor returns the live job that must finish before this job can start, or nil.
 func (l *Ledger) livePredecessor(job *job) *job {
-	if job.Settings.Earlier == 0 {
+	if job.Settings.ContinuedJob == 0 {
 		return nil
 	}
-	return l.liveJobs[model.JobID(job.Settings.Earlier)]
+	return l.liveJobs[model.JobID(job.Settings.ContinuedJob)]
 }
 
 // propagateEndToLinkedJobs is called when a job ends. A new job may wait while an earlier job of its bookmark is continued. The
@@ -37,12 +37,12 @@ func (l *Ledger) propagateEndToLinkedJobs(job *job) {
 		l.handleJobCancelled(JobCancelled{Job: earlier.ID, Reason: "the run that continued it has ended"})
 	}
 	switch next, fault := l.liveJobs[l.liveJobUsingBookmark(job.Settings)], job.Failure; {
-	case next == nil || next.Settings.Earlier != uint64(job.ID):
+	case next == nil || next.Settings.ContinuedJob != uint64(job.ID):
 	case job.Phase == state.PhaseDone || jobspec.FailedPermanently(fault.Class):
 		l.requeueJob(next)
 		l.notifyJobChanged(next.ID)
 	default:
-		l.endJob(next, job.Phase, &facts.Fault{Class: fault.Class, Reason: fault.Reason, Detail: fault.Detail, Causes: fault.Causes})
+		l.endJob(next, job.Phase, &facts.JobFailure{Class: fault.Class, Reason: fault.Reason, Detail: fault.Detail, ReasonNotes: fault.ReasonNotes})
 	}
 }
 
@@ -52,7 +52,7 @@ func (l *Ledger) propagateEndToLinkedJobs(job *job) {
 func (l *Ledger) takeOverBookmark(job *job) {
 	for other := range l.state.JobsUsingBookmark(job.Settings) {
 		// Streams are dropped later, by dropContinuedStreams.
-		if other.IsResumable && !other.Settings.Stream {
+		if other.IsResumable && !other.Settings.IsStream {
 			l.dropJobProgress(other)
 		}
 	}
@@ -64,7 +64,7 @@ func (l *Ledger) takeOverBookmark(job *job) {
 func (l *Ledger) dropContinuedStreams(successor *job) {
 	settings := successor.Settings
 	for _, old := range l.state.Jobs {
-		if !old.IsResumable || !old.Settings.Stream {
+		if !old.IsResumable || !old.Settings.IsStream {
 			continue
 		}
 		sameBookmark := old.Settings.User == settings.User && jobspec.SameBookmark(old.Settings.Identity, settings.Identity)
@@ -77,11 +77,11 @@ func (l *Ledger) dropContinuedStreams(successor *job) {
 
 // isInReplacementChain reports whether a stream, given by its settings, replaces the job. It is also true if both belong
 // to the same chain of replacements.
-func isInReplacementChain(job *state.Job, replacement *facts.Settings) bool {
-	return replacement.Writer != 0 && (uint64(job.ID) == replacement.Writer || job.Settings.Writer == replacement.Writer)
+func isInReplacementChain(job *state.Job, replacement *facts.JobSettings) bool {
+	return replacement.WriterJob != 0 && (uint64(job.ID) == replacement.WriterJob || job.Settings.WriterJob == replacement.WriterJob)
 }
 
 func (l *Ledger) dropJobProgress(job *state.Job) {
-	l.logFact(&facts.JobDropped{Job: uint64(job.ID)})
+	l.logFact(&facts.JobProgressDropped{Job: uint64(job.ID)})
 	l.announceJobEnd(job)
 }

@@ -87,7 +87,7 @@ type stage struct {
 	userSteps        []*workpb.Step    // the stage's programs and functions
 	limits           *pb.StepLimits    // the limits of the stage's batches
 	layout           *batching.Layout  // set if the stage's positions locate records
-	upstreamReads    []*workpb.Read
+	upstreamReads    []*workpb.StageRead
 	inputSizes       batching.ExchangeInput // the sizes of the outputs that the stage reads
 	// inputsByPosition maps positions to inputs, if the stage's positions are the records of earlier stages.
 	inputsByPosition batching.Spans[*state.OutputSpan]
@@ -117,7 +117,7 @@ type stage struct {
 	// firstFatalBadBatch is the first bad record that will fail the job, unless a LIMIT is reached before that record. It
 	// may be nil.
 	firstFatalBadBatch    *batch
-	firstFailedInvocation *facts.Fault // describes the first failed invocation that this leader has seen; may be nil
+	firstFailedInvocation *facts.JobFailure // describes the first failed invocation that this leader has seen; may be nil
 	// slotOwners are the leases that share their slots with slot sharers. The first slot owner gets the next slot sharer.
 	slotOwners    []*lease
 	throttle      rateThrottle
@@ -226,7 +226,7 @@ func (l *Ledger) startJob(durableJob *state.Job) *job {
 	}
 	job.lastBatchNumber = max(job.lastBatchNumber, durableJob.LastBatchNumber)
 	l.updateOpenStages(job)
-	if d := durableJob.Settings.Delay.AsDuration(); d > 0 {
+	if d := durableJob.Settings.StartDelay.AsDuration(); d > 0 {
 		l.setJobTimer(job, max(durableJob.SubmittedAt.Add(d), l.now), l.recheckJob)
 	}
 	if d := durableJob.Settings.Limits.GetDeadline().AsDuration(); d > 0 {
@@ -398,12 +398,12 @@ func (s *stage) hasBeenLeased() bool {
 func (l *Ledger) recheckJob(job *job) {
 	if d := job.Settings.Limits.GetDeadline().AsDuration(); d > 0 && l.now >= job.RunStartedAt().Add(d) && !job.isMovingFiles() {
 		cause := note.MissedDeadline.New("deadline", d.String())
-		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassKilledTime, Reason: cause.Text, Causes: []*pb.Note{cause}})
+		l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassKilledTime, Reason: cause.Text, ReasonNotes: []*pb.Note{cause}})
 		return
 	}
 	if stage := job.findStage(func(stage *stage) bool { return stage.hasTooManyInputs }); stage != nil {
 		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with a larger --batch", model.StageLabel(stage.job.Plan, stage.index), l.cfg.MaxOutputsReadPerStage)
-		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassFatal, Reason: reason})
+		l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassFatal, Reason: reason})
 		return
 	}
 	for _, stage := range job.openStages {
@@ -413,18 +413,18 @@ func (l *Ledger) recheckJob(job *job) {
 }
 
 // endJob ends a job as failed or cancelled.
-func (l *Ledger) endJob(job *job, phase state.Phase, fault *facts.Fault) {
+func (l *Ledger) endJob(job *job, phase state.Phase, fault *facts.JobFailure) {
 	ended := l.newJobEndedFact(job, phase, fault)
-	ended.Time = l.takeUnloggedSlotTime(job)
+	ended.SlotTime = l.takeUnloggedSlotTime(job)
 	l.logFact(ended)
 	l.releaseEndedJob(job)
 }
 
 // newJobEndedFact returns the fact that would end a job now.
-func (l *Ledger) newJobEndedFact(job *job, phase state.Phase, fault *facts.Fault) *facts.JobEnded {
+func (l *Ledger) newJobEndedFact(job *job, phase state.Phase, fault *facts.JobFailure) *facts.JobEnded {
 	return &facts.JobEnded{
-		At: int64(l.now), Job: uint64(job.ID), Phase: pb.JobState(phase), Fault: fault,
-		Resumable: l.isResumable(job), Suspends: job.keepsRetryProgress(fault), Numbered: job.lastBatchNumber,
+		At: int64(l.now), Job: uint64(job.ID), Phase: pb.JobState(phase), Failure: fault,
+		IsResumable: l.isResumable(job), SuspendsRetry: job.keepsRetryProgress(fault), LastBatchNumber: job.lastBatchNumber,
 	}
 }
 
@@ -439,12 +439,12 @@ func (l *Ledger) isResumable(job *job) bool {
 	case job.oldestStage().isUnbounded():
 		return job.Plan != nil
 	// The job continues an earlier job and has no plan yet. Retrying it would drop the earlier job's progress.
-	case job.Settings.Earlier != 0 && job.Plan == nil:
+	case job.Settings.ContinuedJob != 0 && job.Plan == nil:
 		return false
 	// A retry can't supply the missing uploads. Only a repeated submission can.
 	case job.AwaitsUploads && job.ReopenedAt == 0:
 		key := l.state.SubmissionKey(job.Settings.User, job.SubmissionKey)
-		return key != nil && !key.IsTemporary && !job.Settings.Stream
+		return key != nil && !key.IsTemporary && !job.Settings.IsStream
 	// Sent messages can't be taken back, so keep the job's progress, even in a retry of dead letters.
 	case job.IsSendingResult():
 		return true
@@ -457,13 +457,13 @@ func (l *Ledger) isResumable(job *job) bool {
 
 // keepsRetryProgress reports whether a running retry of dead letters would keep its progress if it failed now with the given
 // fault.
-func (j *job) keepsRetryProgress(fault *facts.Fault) bool {
+func (j *job) keepsRetryProgress(fault *facts.JobFailure) bool {
 	switch {
 	// Either this is no retry of dead letters, or resumable decides these cases.
 	case j.ProgressBeforeRetry == nil, j.IsResultConsumedOnRead(), j.IsSendingResult(), j.oldestStage().role == roleMoveFiles:
 		return false
 	// Keep the progress, because no worker is left to remove the retry's staged files.
-	case fault.Interrupted:
+	case fault.WasInterrupted:
 		return true
 	// Discard the progress, because the retry's staged files may be lost.
 	case fault.Class == model.ClassInputMissing, fault.Class == model.ClassIneligible:
@@ -480,11 +480,11 @@ func (l *Ledger) endInterruptedLocalJob(job *job) {
 	}
 	switch {
 	// Leave the job running, because a retry could not continue it.
-	case job.Settings.Stream, job.oldestStage().isUnbounded(), job.oldestStage().role == roleMoveFiles, job.AwaitsUploads, job.PlanOnly:
+	case job.Settings.IsStream, job.oldestStage().isUnbounded(), job.oldestStage().role == roleMoveFiles, job.AwaitsUploads, job.PlanOnly:
 	case job.findStage(hasStarted) != nil:
-		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassExpired, Reason: reasonRerunForbidden, Interrupted: true})
+		l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassExpired, Reason: reasonRerunForbidden, WasInterrupted: true})
 	default:
-		l.endJob(job, state.PhaseCancelled, &facts.Fault{Class: model.ClassCancelled, Reason: "interrupted", Interrupted: true})
+		l.endJob(job, state.PhaseCancelled, &facts.JobFailure{Class: model.ClassCancelled, Reason: "interrupted", WasInterrupted: true})
 	}
 }
 

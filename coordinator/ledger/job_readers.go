@@ -44,7 +44,7 @@ func (l *Ledger) closeInheritedReaders() {
 }
 
 func (l *Ledger) logReadingState(id model.JobID, reading bool) {
-	l.logFact(&facts.ReadingSet{Job: uint64(id), Reading: reading, At: int64(l.now)})
+	l.logFact(&facts.HasReadersSet{Job: uint64(id), HasReaders: reading, At: int64(l.now)})
 }
 
 // retentionCheckInterval is how often the ledger checks whether an ended job must still be kept for its bookmark or for a retry.
@@ -59,7 +59,7 @@ func (l *Ledger) defaultJobExpiry(job *state.Job) model.Time {
 // and again while the job has a reader, is kept for its bookmark, or is a failed stream.
 func (l *Ledger) jobExpiryWithMinRetention(job *state.Job, minRetention time.Duration) model.Time {
 	retention := l.cfg.JobRetention
-	if own := job.Settings.KeepFor.AsDuration(); own > 0 {
+	if own := job.Settings.Retention.AsDuration(); own > 0 {
 		retention = own
 	}
 	expiresAt := job.EndedAt.Add(max(retention, minRetention))

@@ -12,13 +12,13 @@ import (
 
 func (l *Ledger) handleJobSubmitted(e JobSubmitted) *Response {
 	added := &facts.JobAdded{
-		At:           int64(l.now),
-		Key:          e.Key,
-		TemporaryKey: e.IsTemporaryKey,
-		Settings:     e.Settings,
-		Spec:         e.Spec,
-		PlanOnly:     e.PlanOnly,
-		Uploads:      e.Uploads,
+		At:             int64(l.now),
+		Key:            e.Key,
+		IsTemporaryKey: e.IsTemporaryKey,
+		Settings:       e.Settings,
+		Spec:           e.Spec,
+		PlanOnly:       e.PlanOnly,
+		Uploads:        e.Uploads,
 	}
 	if k := l.state.SubmissionKey(e.Settings.User, e.Key); e.Key != "" && k != nil {
 		if l.state.Job(k.Job) == nil {
@@ -34,7 +34,7 @@ func (l *Ledger) handleJobSubmitted(e JobSubmitted) *Response {
 	}
 	if e.RetryFirst != nil && l.handleJobRetried(*e.RetryFirst) == ResponseOK {
 		added.Settings = model.ShallowCopy(e.Settings)
-		added.Settings.Earlier = uint64(e.RetryFirst.Job)
+		added.Settings.ContinuedJob = uint64(e.RetryFirst.Job)
 	}
 	l.logFact(added)
 	l.pruneSubmissionKeys()
@@ -67,16 +67,16 @@ func (l *Ledger) hasMemoryCapacity(user string, addedBytes int64) bool {
 }
 
 // hasMemoryForRevision reports whether the job's user has enough memory left for the changes that a retry makes.
-func (l *Ledger) hasMemoryForRevision(job *state.Job, r *facts.Revision) bool {
+func (l *Ledger) hasMemoryForRevision(job *state.Job, r *facts.JobRevision) bool {
 	addedBytes := submissionBytes(r.Settings, r.Spec, r.Uploads) - submissionBytes(job.Settings, job.EncodedSpec, job.EncodedUploads)
 	return addedBytes <= 0 || l.hasMemoryCapacity(job.Settings.User, addedBytes)
 }
 
 // submissionBytes returns the memory that a user is charged for a submission.
-func submissionBytes(s *facts.Settings, spec, uploads []byte) int64 {
+func submissionBytes(s *facts.JobSettings, spec, uploads []byte) int64 {
 	n := int64(len(spec) + len(uploads))
-	if s.Overflow != nil {
-		n += s.Overflow.StageBytes
+	if s.SpecOverflow != nil {
+		n += s.SpecOverflow.StageBytes
 	}
 	for _, secret := range s.FormerSecrets {
 		n += int64(len(secret))
@@ -129,7 +129,7 @@ func (u *jobMemoryUsage) adjustForJob(job *state.Job, sign int64) {
 	u.submissionBytesByUser[job.Settings.User] += submitted
 	u.totalSubmissionBytes += submitted
 	u.totalPlanBytes += sign * job.PlanMemoryBytes()
-	if job.Settings.KeepFor.AsDuration() > 0 {
+	if job.Settings.Retention.AsDuration() > 0 {
 		u.pinnedJobsByUser[job.Settings.User] += sign
 		u.totalPinnedJobs += sign
 	}
@@ -145,7 +145,7 @@ func (l *Ledger) handleJobCancelled(e JobCancelled) ResponseCode {
 	case job.isMovingFiles():
 		return ResponseMovingFiles
 	default:
-		l.endJob(job, state.PhaseCancelled, &facts.Fault{Class: model.ClassCancelled, Reason: e.Reason})
+		l.endJob(job, state.PhaseCancelled, &facts.JobFailure{Class: model.ClassCancelled, Reason: e.Reason})
 	}
 	return ResponseOK
 }
@@ -270,8 +270,8 @@ func (l *Ledger) forgetExpiredJobs() {
 
 // isPinned reports whether a job has set its own keep time, which exempts it from the limit MaxEndedJobs. In a local run
 // (InProcessWorker), no job is pinned, because its store needs only the latest job.
-func (l *Ledger) isPinned(s *facts.Settings) bool {
-	return s.KeepFor.AsDuration() > 0 && !l.cfg.InProcessWorker
+func (l *Ledger) isPinned(s *facts.JobSettings) bool {
+	return s.Retention.AsDuration() > 0 && !l.cfg.InProcessWorker
 }
 
 // adjustPrunableCount counts an ended job toward MaxEndedJobs if n is 1, and subtracts it if n is -1.

@@ -39,8 +39,8 @@ func (l *Ledger) restartJob(job *job, fact *facts.JobRestarted) {
 	l.dropOutputsOfStages(job.Stages)
 	l.dropOutputs(job.DeadLetters.DoneRanges.List, 0, endOfInput)
 	fact.Job = uint64(job.ID)
-	fact.Time = l.takeUnloggedSlotTime(job)
-	fact.Numbered = job.lastBatchNumber
+	fact.SlotTime = l.takeUnloggedSlotTime(job)
+	fact.LastBatchNumber = job.lastBatchNumber
 	l.logFact(fact)
 	job.deadLettersSpilledUpTo = 0
 	job.resultSentUpTo = 0

@@ -23,14 +23,14 @@ func (l *Ledger) spillGroupIfFull(stage *stage, at model.Position) {
 // spillInlineGroup moves an inline group of small outputs into an object, if the inline group has at least the given size.
 func (l *Ledger) spillInlineGroup(stage *stage, stageIndex int, span *state.OutputSpan, minBytes int) {
 	start := model.Range{Stage: stageIndex, From: span.From}
-	if span.Value.GetObject() != "" || len(span.Value.GetData()) < max(minBytes, 1) || stage.spillsInProgress[start] {
+	if span.Value.GetObject() != "" || len(span.Value.GetInlineData()) < max(minBytes, 1) || stage.spillsInProgress[start] {
 		return
 	}
 	if stage.spillsInProgress == nil {
 		stage.spillsInProgress = map[model.Range]bool{}
 	}
 	stage.spillsInProgress[start] = true
-	l.emit(SpillOutputs{model.Range{Job: stage.job.ID, Stage: stageIndex, From: span.From, To: span.To}, span.Value.GetData()})
+	l.emit(SpillOutputs{model.Range{Job: stage.job.ID, Stage: stageIndex, From: span.From, To: span.To}, span.Value.GetInlineData()})
 }
 
 // spillEndedJobOutputs moves the remaining inline outputs of an ended job into objects.
@@ -40,7 +40,7 @@ func (l *Ledger) spillEndedJobOutputs(job *state.Job) {
 		for i, durable := range job.Stages {
 			l.spillStageOutputs(job.ID, i, durable)
 		}
-	} else if result, _ := job.NeedsResultOrDeadLetters(); result && job.ResultStage() != nil && !job.Settings.Once {
+	} else if result, _ := job.NeedsResultOrDeadLetters(); result && job.ResultStage() != nil && !job.Settings.ReadOnce {
 		l.spillStageOutputs(job.ID, job.ResultStageIndex(), job.ResultStage())
 	}
 }
@@ -49,11 +49,11 @@ func (l *Ledger) spillEndedJobOutputs(job *state.Job) {
 func (l *Ledger) spillStageOutputs(id model.JobID, index int, durable *state.Stage) {
 	bytes := 0
 	for i := range durable.DoneRanges.List {
-		bytes += len(durable.DoneRanges.List[i].Value.GetData())
+		bytes += len(durable.DoneRanges.List[i].Value.GetInlineData())
 	}
 	for i := range durable.DoneRanges.List {
-		if span := &durable.DoneRanges.List[i]; len(span.Value.GetData()) > 0 && bytes > l.cfg.MaxInlineResultBytes {
-			l.emit(SpillOutputs{model.Range{Job: id, Stage: index, From: span.From, To: span.To}, span.Value.GetData()})
+		if span := &durable.DoneRanges.List[i]; len(span.Value.GetInlineData()) > 0 && bytes > l.cfg.MaxInlineResultBytes {
+			l.emit(SpillOutputs{model.Range{Job: id, Stage: index, From: span.From, To: span.To}, span.Value.GetInlineData()})
 		}
 	}
 }
@@ -61,9 +61,9 @@ func (l *Ledger) spillStageOutputs(id model.JobID, index int, durable *state.Sta
 // spillDeadLetters moves a job's inline dead letters into objects, one object for each full inline group.
 func (l *Ledger) spillDeadLetters(job *job) {
 	for i := job.DeadLetters.DoneRanges.FirstEndingAfter(job.deadLettersSpilledUpTo); i < len(job.DeadLetters.DoneRanges.List); i++ {
-		if span := &job.DeadLetters.DoneRanges.List[i]; len(span.Value.GetData()) >= state.MaxInlineGroupBytes {
+		if span := &job.DeadLetters.DoneRanges.List[i]; len(span.Value.GetInlineData()) >= state.MaxInlineGroupBytes {
 			job.deadLettersSpilledUpTo = span.To
-			l.emit(SpillOutputs{model.Range{Job: job.ID, Stage: state.DeadLetterStage, From: span.From, To: span.To}, span.Value.GetData()})
+			l.emit(SpillOutputs{model.Range{Job: job.ID, Stage: state.DeadLetterStage, From: span.From, To: span.To}, span.Value.GetInlineData()})
 		}
 	}
 }
@@ -81,7 +81,7 @@ func (l *Ledger) handleOutputSpilled(e OutputSpilled) {
 		}
 		return
 	}
-	l.logFact(&facts.RangePacked{Range: e.Range.Proto(), Object: e.Object})
+	l.logFact(&facts.OutputsPacked{Range: e.Range.Proto(), Object: e.Object})
 	if live := l.liveJobs[job.ID]; live != nil {
 		for _, stage := range live.openStages {
 			if stage.awaitsSpill {
@@ -117,7 +117,7 @@ func (l *Ledger) handleDeadLettersDropped(e DeadLettersDropped) ResponseCode {
 				l.emitWhenDurable(DropStageOutputs{job.ID, i})
 			}
 		}
-		l.logFact(&facts.LettersDropped{Job: uint64(job.ID)})
+		l.logFact(&facts.DeadLettersDropped{Job: uint64(job.ID)})
 	}
 	return ResponseOK
 }
@@ -147,7 +147,7 @@ func (l *Ledger) handleResultSent(e ResultSent) {
 // handleResultConsumed deletes the part of a read-once result that its client has received.
 func (l *Ledger) handleResultConsumed(e ResultConsumed) {
 	job := l.state.Job(e.Job)
-	if job == nil || !job.Settings.Once || job.ResultStage() == nil {
+	if job == nil || !job.Settings.ReadOnce || job.ResultStage() == nil {
 		return
 	}
 	// Ignore a repeated report, and a report that reaches beyond the finished part of the result.
@@ -172,7 +172,7 @@ func (l *Ledger) retainConsumedResult(job *job, to model.Position) {
 		return
 	}
 	stage := job.openStageAt(job.ResultStageIndex())
-	l.logFact(&facts.ResultRead{Range: model.Range{Job: job.ID, Stage: stage.index, From: job.resultRetainedUpTo, To: to}.Proto(), Retained: true})
+	l.logFact(&facts.ResultRead{Range: model.Range{Job: job.ID, Stage: stage.index, From: job.resultRetainedUpTo, To: to}.Proto(), RetainsOutputs: true})
 	done := &stage.durable.DoneRanges
 	for i := done.FirstEndingAfter(job.resultRetainedUpTo - 1); i < len(done.List) && done.List[i].To <= to; i++ {
 		l.spillInlineGroup(stage, stage.index, &done.List[i], state.MaxInlineGroupBytes)

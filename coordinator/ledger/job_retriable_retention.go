@@ -19,7 +19,7 @@ const overdueJobMemoryDivisor = 4
 // isKeptForRetry reports whether RetriableJobRetention applies to an ended job. A job's own keep time has precedence, and a
 // job that a bookmark or a stream waits for doesn't expire at all.
 func isKeptForRetry(job *state.Job) bool {
-	hasOwnRule := job.Settings.KeepFor.AsDuration() > 0 || job.IsRetainedForBookmark() || job.IsStreamAwaitingRetry()
+	hasOwnRule := job.Settings.Retention.AsDuration() > 0 || job.IsRetainedForBookmark() || job.IsStreamAwaitingRetry()
 	return job.CanReopen() && job.SupersededBy == 0 && !hasOwnRule
 }
 

@@ -31,7 +31,7 @@ func (l *Ledger) failJobIfLongUnschedulable(job *job) {
 		l.scheduleRunnableCheck(job)
 		return
 	}
-	l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassIneligible, Reason: fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
+	l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassIneligible, Reason: fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
 		l.cfg.UnschedulableTimeout, placement.FormatReasons(reasons))})
 }
 

@@ -38,5 +38,5 @@ func (l *Ledger) failJobIfUploadStalled(job *job) {
 		return
 	}
 	reason := "its client uploaded nothing for " + l.cfg.UploadIdleTimeout.String() + ", and had not uploaded all files: submit it again"
-	l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassInputMissing, Reason: reason})
+	l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassInputMissing, Reason: reason})
 }

@@ -21,7 +21,7 @@ func TestFairShare_OffersOnlyRunnableJobsInOrder(t *testing.T) {
 	var want []*job
 	for id := model.JobID(1); id <= 500; id++ {
 		processor := processors[r.IntN(len(processors))]
-		l.Step(0, 0, JobSubmitted{Settings: &facts.Settings{Priority: r.Int32N(2), Requires: []string{processor}}})
+		l.Step(0, 0, JobSubmitted{Settings: &facts.JobSettings{Priority: r.Int32N(2), PlanningProcessors: []string{processor}}})
 		l.liveJobs[id].chargeVirtualTime(r.Int64N(100))
 		if processor == "sql" || processor == "command:wc" {
 			want = append(want, l.liveJobs[id])

@@ -251,7 +251,7 @@ func (l *Ledger) issueLease(batch *batch, worker *workers.Worker, slots int) {
 		stage.breaker.trialRootBatch = batch.rootBatchNumber()
 		l.setJobTimer(stage.job, l.now.Add(l.cfg.NoProgressTimeout), l.recheckJob)
 	}
-	if job := stage.job; job.Settings.Replaces != 0 && job.LatestCheckpoint() == nil {
+	if job := stage.job; job.Settings.ReplacedJob != 0 && job.LatestCheckpoint() == nil {
 		// The lease depends on the plan or the latest checkpoint of the replaced job, so include all facts so far
 		// in its required facts.
 		stage.requiredFacts = l.state.FactCount
@@ -295,7 +295,7 @@ func (l *Ledger) raiseLeaseHighWater(batch *batch) {
 	}
 	r := batch.inputRange()
 	r.To = min(max(batch.to, highWater)+step, stage.durable.PositionCount)
-	l.logFact(&facts.HandedOut{Range: r.Proto()})
+	l.logFact(&facts.LeaseHighWaterSet{Range: r.Proto()})
 	stage.highWaterIncreases = append(stage.highWaterIncreases, highWaterIncrease{previousHighWater: highWater, factCount: l.state.FactCount})
 }
 
@@ -409,25 +409,25 @@ func (l *Ledger) buildLeaseMessage(lease *lease) *workpb.Lease {
 	job := batch.stage.job
 	msg := &workpb.Lease{
 		Fence: lease.fence.Proto(), Kind: batch.kind, Range: batch.inputRange().Proto(), Batch: batch.number, Attempt: batch.leasesGranted,
-		Timeout: model.DurationOrNil(l.attemptTimeout(batch)), Slots: uint32(lease.slots), Gpus: uint64(lease.gpus), MayRestart: batch.mayRestartJob(),
-		CallFor: model.DurationOrNil(lease.callStartWindow), SlotSharer: lease.isSlotSharer(), LastCall: batch.callRetriesExhausted,
-		MaySkipInvocations: batch.maySkipFailedInvocations(),
-		MayReturnRecords:   lease.mayReturnRecords(),
-		TriesElsewhere:     batch.retriesOnOtherHost,
-		MayPostpone:        batch.mayPostponeRetry(),
-		FirstRetry:         batch.firstRetryNumber,
-		HasSuccessfulCall:  stage.hasSuccessfulCall(),
-		Partner:            lease.shufflePartner,
+		Timeout: model.DurationOrNil(l.attemptTimeout(batch)), Slots: uint32(lease.slots), GpuMask: uint64(lease.gpus), MayRestart: batch.mayRestartJob(),
+		CallStartWindow: model.DurationOrNil(lease.callStartWindow), SharesSlot: lease.isSlotSharer(), IsLastCall: batch.callRetriesExhausted,
+		ExemptsFailedInvocations: batch.maySkipFailedInvocations(),
+		MayReturnRecords:         lease.mayReturnRecords(),
+		RetriesOnOtherHost:       batch.retriesOnOtherHost,
+		MayPostponeRetry:         batch.mayPostponeRetry(),
+		FirstRetryNumber:         batch.firstRetryNumber,
+		HasSuccessfulCall:        stage.hasSuccessfulCall(),
+		Partner:                  lease.shufflePartner,
 	}
 	if bad, maxBad := uint64(job.badRecordCount()), stage.maxBadRecords(nil); bad < maxBad {
-		msg.MaySkip = maxBad - bad
+		msg.DeadLetterBudget = maxBad - bad
 	}
 	if batch.kind == model.KindDeadLetter && (batch.failedInPreviousRun() || batch.isLeftToNextRun()) {
-		msg.MaySkip = unlimitedBadRecords
+		msg.DeadLetterBudget = unlimitedBadRecords
 	}
 	if model.IsBadRecordSearch(batch.kind) {
 		msg.Failure = batch.lastErr.failure
-		msg.Failed = batch.attemptsBeforeBisect
+		msg.FailureCount = batch.attemptsBeforeBisect
 		msg.FailedAttempt = batch.lastErr.attemptNumber
 		if msg.Failure == nil {
 			msg.Failure = &pb.Failure{Message: attemptsExhaustedMessage(batch), ExitStatus: -1}
@@ -445,7 +445,7 @@ func (l *Ledger) buildLeaseMessage(lease *lease) *workpb.Lease {
 	case lease.isExecutor():
 	case stage.role == roleStream:
 		checkpoint := job.LatestCheckpoint()
-		if old := l.state.Job(model.JobID(job.Settings.Replaces)); checkpoint == nil && old != nil {
+		if old := l.state.Job(model.JobID(job.Settings.ReplacedJob)); checkpoint == nil && old != nil {
 			checkpoint = old.LatestCheckpoint()
 		}
 		msg.Inputs = appendIfNotNil(nil, checkpoint)
@@ -455,7 +455,7 @@ func (l *Ledger) buildLeaseMessage(lease *lease) *workpb.Lease {
 	for _, read := range stage.upstreamReads {
 		switch {
 		case read.Table != "":
-			msg.Tables = append(msg.Tables, &workpb.Outputs{Outputs: batch.upstreamOutputs(read)})
+			msg.TableOutputs = append(msg.TableOutputs, &workpb.OutputList{Outputs: batch.upstreamOutputs(read)})
 		case stage.isCutByUpstreamRecords():
 			msg.Inputs, msg.InputsFrom = batch.upstreamOutputsInRange()
 		default:

@@ -63,12 +63,12 @@ func (l *Ledger) handleOutcome(worker *workers.Worker, outcome *workpb.Outcome) 
 		if refusal == "" && !l.liveJobs[r.Job].AllowsOutputLocation(r.Stage, outcome.Output) {
 			refusal = refusalOutputNotInStore
 		}
-		if early := outcome.Stop != nil || outcome.ReturnedFrom > 0; refusal == "" && early && !l.stageForRange(r).batchesCanEndEarly() {
+		if early := outcome.EarlyStop != nil || outcome.ReturnedFrom > 0; refusal == "" && early && !l.stageForRange(r).batchesCanEndEarly() {
 			l.refuseEarlyStop(lease, worker, outcome)
 			return
 		}
 	}
-	if refusal != "" && (l.state.ReferencesOutput(r, outcome.Output.GetObject()) || l.state.ReferencesDeadLetterObject(r.Job, outcome.Letters.GetObject())) {
+	if refusal != "" && (l.state.ReferencesOutput(r, outcome.Output.GetObject()) || l.state.ReferencesDeadLetterObject(r.Job, outcome.DeadLetters.GetObject())) {
 		// This outcome was already accepted, and the worker has only repeated its report, so acknowledge it as a
 		// success.
 		l.emitWhenDurable(AcknowledgeOutcome{worker.ID, worker.Session, fence, ""})
@@ -95,10 +95,10 @@ func (l *Ledger) handleOutcome(worker *workers.Worker, outcome *workpb.Outcome) 
 			l.cancelRange(lease.batch.stage, lease.batch.from, lease.batch.to, refusal)
 			l.requeueJob(lease.batch.stage.job)
 		}
-	case model.IsSuccess(outcome.Class) && outcome.Stop != nil:
+	case model.IsSuccess(outcome.Class) && outcome.EarlyStop != nil:
 		l.handleEarlyStop(lease, worker, outcome)
 	case model.IsSuccess(outcome.Class):
-		l.recordIdleProcess(lease, outcome.Loading.AsDuration())
+		l.recordIdleProcess(lease, outcome.LoadTime.AsDuration())
 		l.handleSuccessfulOutcome(lease, worker, outcome)
 	case lease != nil:
 		l.handleFailedOutcome(lease, outcome)
@@ -120,7 +120,7 @@ func (l *Ledger) handleFailedOutcome(lease *lease, outcome *workpb.Outcome) {
 	case outcome.Class == model.ClassExpired && lease.batch.isAtMostOnce():
 		l.endLease(lease, endLost, truncatedFailureMessage(outcome.Failure))
 	case requestsWiderTypes(outcome) && lease.mayRestartForWiderTypes():
-		l.endLeaseAndRestartJob(lease, outcome, &facts.JobRestarted{Cause: &pb.Failure{Widenings: outcome.Failure.Widenings}})
+		l.endLeaseAndRestartJob(lease, outcome, &facts.JobRestarted{TypeWideningFailure: &pb.Failure{Widenings: outcome.Failure.Widenings}})
 	default:
 		l.endLease(lease, endReported, "")
 		attemptErr := attemptError{
@@ -140,7 +140,7 @@ func (ls *lease) outcomeMismatchReason(o *workpb.Outcome) string {
 	}
 	// Also accept a shorter range: if a lease is adopted after it has stopped early, it covers only the positions
 	// up to the stop.
-	calledRange := model.RetainedRange(o.Range, max(o.Stop.GetAt(), o.Stop.GetFailedTo()))
+	calledRange := model.RetainedRange(o.Range, max(o.EarlyStop.GetPosition(), o.EarlyStop.GetFailedTo()))
 	if leasedRange := ls.batch.inputRange(); o.Kind == ls.kind && (leasedRange == model.RangeFromProto(o.Range) || leasedRange == model.RangeFromProto(calledRange)) {
 		return ""
 	}
@@ -188,7 +188,7 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 		outcome.Plan = nil
 	}
 	if reason := job.fatalOutcomeReason(outcome); reason != "" {
-		fault := &facts.Fault{Class: model.ClassFatal, Reason: reason, Causes: note.Add(nil, job.checkBadRecordLimit(outcome)), Detail: outcome.Failure}
+		fault := &facts.JobFailure{Class: model.ClassFatal, Reason: reason, ReasonNotes: note.Add(nil, job.checkBadRecordLimit(outcome)), Detail: outcome.Failure}
 		if lease != nil {
 			lease.batch.fillFailureDetails(fault)
 		}
@@ -255,14 +255,14 @@ func (l *Ledger) logRangeDoneAndAdvance(stage *stage, worker *workers.Worker, ou
 	r := model.RangeFromProto(outcome.Range)
 	// Fail the job without recording the range as done, so that a retry fails in the same way.
 	if cause := stage.checkQueryColumns(outcome); cause != nil {
-		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassFatal, Reason: cause.Text, Causes: []*pb.Note{cause}})
+		l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassFatal, Reason: cause.Text, ReasonNotes: []*pb.Note{cause}})
 		return
 	}
 	l.cancelRange(stage, r.From, r.To, "the batch is done")
 	stage.freePositions.Subtract(r.From, r.To)
 	fact := &facts.RangeDone{
 		At: int64(l.now), Kind: outcome.Kind, Range: outcome.Range, Output: outcome.Output, Counters: stage.consumeRepeatedRecords(outcome), Elapsed: outcome.Elapsed, Plan: outcome.Plan,
-		Letters: outcome.Letters, CallRetries: outcome.CallRetries, Last: outcome.Last && (stage.role == roleStream || model.RepeatStep(stage.plan) != nil),
+		DeadLetters: outcome.DeadLetters, CallRetries: outcome.CallRetries, IsLast: outcome.IsLast && (stage.role == roleStream || model.RepeatStep(stage.plan) != nil),
 	}
 	if stage.role == roleStream {
 		l.dropOutputs(stage.durable.DoneRanges.List, 0, r.From)
@@ -273,13 +273,13 @@ func (l *Ledger) logRangeDoneAndAdvance(stage *stage, worker *workers.Worker, ou
 	// Log the slot time about once a second, and also if this may be the job's last fact, which must include all
 	// remaining slot time.
 	if l.now.Sub(job.slotTimeLoggedAt) >= time.Second || stage.mayCompleteWithRange(r) {
-		fact.Time = l.takeUnloggedSlotTime(job)
+		fact.SlotTime = l.takeUnloggedSlotTime(job)
 	}
 	if outcome.Class == model.ClassDoneWithSkips {
-		fact.Skips = outcome.Failure
+		fact.BadRecordReport = outcome.Failure
 	}
 	if fault := stage.checkFailedInvocations(outcome); fault != nil {
-		fact.EndsJob = l.newJobEndedFact(job, state.PhaseFailed, fault)
+		fact.JobEnd = l.newJobEndedFact(job, state.PhaseFailed, fault)
 	}
 	l.recordDoneInHistory(stage, worker.ID, outcome)
 	l.logFact(fact)
@@ -313,7 +313,7 @@ func (l *Ledger) cancelReplacedStreams(replacement *job) {
 	for _, id := range slices.Sorted(maps.Keys(l.liveJobs)) {
 		old := l.liveJobs[id]
 		if id < replacement.ID && isInReplacementChain(old.Job, replacement.Settings) {
-			l.endJob(old, state.PhaseCancelled, &facts.Fault{Class: model.ClassCancelled, Reason: "another job has taken its place"})
+			l.endJob(old, state.PhaseCancelled, &facts.JobFailure{Class: model.ClassCancelled, Reason: "another job has taken its place"})
 		}
 	}
 }
@@ -359,7 +359,7 @@ func (j *job) fatalOutcomeReason(outcome *workpb.Outcome) string {
 		}
 	}
 	if outcome.Kind == model.KindBisect && !hasValidCuts(outcome) {
-		return fmt.Sprintf("a batch can't be cut at %v", outcome.Cuts)
+		return fmt.Sprintf("a batch can't be cut at %v", outcome.SplitPoints)
 	}
 	return j.checkBadRecordLimit(outcome).GetText()
 }
@@ -377,13 +377,13 @@ func (j *job) checkBadRecordLimit(o *workpb.Outcome) *pb.Note {
 // hasValidCuts reports whether an outcome has at most two cuts, in ascending order and inside its batch.
 func hasValidCuts(o *workpb.Outcome) bool {
 	last := o.Range.From
-	for _, at := range o.Cuts {
+	for _, at := range o.SplitPoints {
 		if at <= last || at >= o.Range.To {
 			return false
 		}
 		last = at
 	}
-	return len(o.Cuts) <= 2
+	return len(o.SplitPoints) <= 2
 }
 
 // advanceJob moves a job forward after a range has finished. Depending on the job's state, it spills outputs, opens

@@ -25,7 +25,7 @@ func (l *Ledger) checkStageAndQuota(stage *stage) placement.Reason {
 // quota.
 func (l *Ledger) checkStageLeasable(stage *stage) placement.Reason {
 	job := stage.job
-	due := job.SubmittedAt.Add(job.Settings.Delay.AsDuration())
+	due := job.SubmittedAt.Add(job.Settings.StartDelay.AsDuration())
 	switch {
 	case job.pendingFailure.blocksNewLeases():
 		return placement.Reason{Kind: placement.JobFailing}

@@ -21,7 +21,7 @@ func (l *Ledger) attemptTimeout(batch *batch) time.Duration {
 	}
 	limit := batch.stage.limits.GetTimeout().AsDuration()
 	// Here the job's timeout applies to each call, so the batch as a whole has no limit.
-	if batch.stage.callPlan().GetTimed() || batch.stage.job.Settings.Stream {
+	if batch.stage.callPlan().GetTimed() || batch.stage.job.Settings.IsStream {
 		limit = 0
 	}
 	if batch.stage.isUnbounded() || batch.stage.commitsOutput() {

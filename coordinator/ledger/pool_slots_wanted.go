@@ -102,7 +102,7 @@ func (l *Ledger) leaseDemands(job *job, maxLeases int, at model.Time) (demands [
 func (l *Ledger) stageLeasesWanted(stage *stage, activity stageActivity, maxLeases int, at model.Time) int {
 	job := stage.job
 	switch {
-	case job.AwaitsUploads, job.IsPaused, l.livePredecessor(job) != nil, at < job.SubmittedAt.Add(job.Settings.Delay.AsDuration()):
+	case job.AwaitsUploads, job.IsPaused, l.livePredecessor(job) != nil, at < job.SubmittedAt.Add(job.Settings.StartDelay.AsDuration()):
 		return len(activity.runningLeases)
 	case stage.role == roleStream:
 		return min(1+l.executorsWanted(stage), maxLeases)

@@ -68,7 +68,7 @@ func (c *simCluster) step(e ledger.Event) {
 // submit adds jobs, and spreads them over ten users.
 func (c *simCluster) submit(jobs int, labels map[string]string) {
 	for i := range jobs {
-		c.step(ledger.JobSubmitted{Settings: &facts.Settings{User: fmt.Sprint("u", i%10), Labels: labels}})
+		c.step(ledger.JobSubmitted{Settings: &facts.JobSettings{User: fmt.Sprint("u", i%10), RequiredLabels: labels}})
 	}
 }
 
@@ -82,7 +82,7 @@ func (c *simCluster) finishOldestLease(flaky bool) {
 	case x.Kind == model.KindPlan:
 		o.Plan = &workpb.Plan{
 			Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: c.batchesPerJob}},
-			Stages:    []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
+			Stages:    []*workpb.StagePlan{{Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
 		}
 	case flaky && x.Attempt == 1 && x.Range.From == int64(x.Range.Job%batchesPerJob):
 		o.Class = model.ClassRetryable

@@ -97,16 +97,16 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	if len(x.Inputs) > 0 {
 		s += " of" + formatOutputs(x.Inputs)
 	}
-	for _, table := range x.Tables {
+	for _, table := range x.TableOutputs {
 		s += ", table" + formatOutputs(table.Outputs)
 	}
 	if x.Kind == model.KindProcess && x.FleetSlots > 0 {
 		s += fmt.Sprintf(", for a fleet of %d", x.FleetSlots)
 	}
-	if x.MaySkip > 1<<62 {
+	if x.DeadLetterBudget > 1<<62 {
 		s += ", may skip any"
-	} else if x.MaySkip > 0 {
-		s += fmt.Sprintf(", may skip %d", x.MaySkip)
+	} else if x.DeadLetterBudget > 0 {
+		s += fmt.Sprintf(", may skip %d", x.DeadLetterBudget)
 	}
 	if x.Partner != nil {
 		s += ", copy to " + x.Partner.Worker
@@ -115,21 +115,21 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 		s += ", may restart"
 	}
 	if x.Kind == model.KindDeadLetter {
-		s += fmt.Sprintf(" after %d failures: %s", x.Failed, x.Failure.Message)
+		s += fmt.Sprintf(" after %d failures: %s", x.FailureCount, x.Failure.Message)
 	}
 	if limit := x.Timeout.AsDuration(); limit > 0 && (x.Kind != model.KindPlan || limit != ledger.DefaultConfig().PlanTimeout) {
 		s += fmt.Sprintf(" within %v", limit)
 	}
-	if x.Gpus != 0 {
-		s += fmt.Sprintf(" on GPUs %#b", x.Gpus)
+	if x.GpuMask != 0 {
+		s += fmt.Sprintf(" on GPUs %#b", x.GpuMask)
 	}
-	if x.CallFor != nil {
-		s += fmt.Sprintf(", calls for %v", x.CallFor.AsDuration().Round(time.Millisecond))
+	if x.CallStartWindow != nil {
+		s += fmt.Sprintf(", calls for %v", x.CallStartWindow.AsDuration().Round(time.Millisecond))
 	}
-	if x.LastCall {
+	if x.IsLastCall {
 		s += ", last call"
 	}
-	if x.SlotSharer {
+	if x.SharesSlot {
 		s += ", slot sharer"
 	} else if x.Slots != 1 {
 		s += fmt.Sprintf(", %d slots", x.Slots)
@@ -139,7 +139,7 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 
 func formatOutputs(list []*workpb.Output) (s string) {
 	for _, o := range list {
-		s += " " + o.Object + string(o.Data)
+		s += " " + o.Object + string(o.InlineData)
 	}
 	return s
 }
@@ -202,7 +202,7 @@ func (h *harness) formatJob(id model.JobID) string {
 
 func (h *harness) printDone(durable *state.Stage) {
 	for _, x := range durable.DoneRanges.List {
-		h.output = append(h.output, fmt.Sprintf("[%d,%d) %d outputs: %s%s", x.From, x.To, x.Value.GetCount(), x.Value.GetObject(), x.Value.GetData()))
+		h.output = append(h.output, fmt.Sprintf("[%d,%d) %d outputs: %s%s", x.From, x.To, x.Value.GetBatchCount(), x.Value.GetObject(), x.Value.GetInlineData()))
 	}
 	h.output = append(h.output, fmt.Sprintf("complete up to %d", durable.DonePrefixEnd))
 }

@@ -49,7 +49,7 @@ func makePlan(a scriptCommand) *workpb.Plan {
 		rule, size, _ := strings.Cut(name, ":")
 		n, _ := strconv.ParseInt(size, 10, 64)
 		s.Name, s.Output, s.Commits, s.Requires = fmt.Sprintf("s%d", i+1), workpb.OutputKind_OUTPUT_KIND_BYTES, commits, a.listArg("requires")
-		s.Cut = &workpb.Cut{Rule: cutRulesByName[rule], Size: n, MaxFiles: uint32(a.intArg("files")), Serial: serial, LeastBytes: a.intArg("least")}
+		s.Cut = &workpb.CutPolicy{Rule: cutRulesByName[rule], Size: n, MaxFiles: uint32(a.intArg("files")), Serial: serial, LeastBytes: a.intArg("least")}
 		if at := uint32(i); rule == "repeat" {
 			step := &workpb.RepeatStep{Before: at - 1, First: at, After: at, Last: at + 1, MaxRounds: uint32(n)}
 			s.Steps = []*workpb.Step{{Processor: &workpb.Step_Repeat{Repeat: step}}}
@@ -78,10 +78,10 @@ func makePlan(a scriptCommand) *workpb.Plan {
 	}
 	if how := a.listArg("calls"); how != nil {
 		last := made.Stages[len(made.Stages)-1]
-		last.Calls = &workpb.Calls{Positions: 1, MayStop: slices.Contains(how, "stop"), Shared: slices.Contains(how, "shared")}
+		last.Calls = &workpb.CallTraits{Positions: 1, MayStop: slices.Contains(how, "stop"), Shared: slices.Contains(how, "shared")}
 	}
 	if how := a.listArg("invocations"); how != nil {
-		made.Stages[0].Invocations = &workpb.Invocations{OfItems: slices.Contains(how, "files"), Combined: slices.Contains(how, "combined")}
+		made.Stages[0].Invocations = &workpb.InvocationTraits{OfItems: slices.Contains(how, "files"), Combined: slices.Contains(how, "combined")}
 	}
 	return made
 }
@@ -98,7 +98,7 @@ func parseStageInputs(word string, s *workpb.StagePlan) string {
 	parts := strings.Split(word, "<")
 	for _, part := range parts[1:] {
 		mode := strings.ToLower(part[:1])
-		r := &workpb.Read{Mode: workpb.ReadMode(strings.Index(" afhr", mode))}
+		r := &workpb.StageRead{Mode: workpb.ReadMode(strings.Index(" afhr", mode))}
 		if mode != part[:1] {
 			r.Table = "t"
 		}

@@ -400,10 +400,10 @@ func (h *harness) buildWorkerEvent(a scriptCommand) ledger.Event {
 	case "beat":
 		e := ledger.HeartbeatReceived{Worker: w, Session: s, Sequence: h.seed, DiskFull: a.hasWord("full"), RefusesShuffleCopies: a.hasWord("refuses")}
 		for _, name := range a.listArg("runs") {
-			e.Progress = append(e.Progress, &workpb.Progress{Fence: h.leaseByName(name).Fence, Bytes: a.intArg("read"), Status: a.named["status"], Records: a.intArg("records"), SlowRecord: a.named["slow"], ShareDone: float32(a.intArg("share")) / 100})
+			e.Progress = append(e.Progress, &workpb.Progress{Fence: h.leaseByName(name).Fence, Bytes: a.intArg("read"), Status: a.named["status"], Records: a.intArg("records"), SlowRecord: a.named["slow"], FractionDone: float32(a.intArg("share")) / 100})
 		}
 		for _, p := range e.Progress {
-			p.Input, p.Call, p.LinkWait = a.named["input"], parseCallItem(a), parseLinkWait(a)
+			p.InputName, p.CurrentCall, p.LinkWait = a.named["input"], parseCallItem(a), parseLinkWait(a)
 		}
 		if wanted := a.intArg("wants"); wanted > 0 {
 			e.Progress[0].Stream = &pb.StreamStatus{WantedSlots: uint32(wanted)}
@@ -463,18 +463,18 @@ func (h *harness) buildJobSubmitted(a scriptCommand) ledger.JobSubmitted {
 	return ledger.JobSubmitted{
 		FirstStepNeeds: needs.Sum{CPUs: int(a.intArg("cpus")), MemoryBytes: a.intArg("step-mib") << 20},
 		Key:            a.named["key"], IsTemporaryKey: a.hasWord("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.hasWord("plan-only"), Uploads: []byte(a.named["uploads"]),
-		Settings: &facts.Settings{
-			Priority: int32(a.intArg("priority")), Weight: weight, Delay: model.DurationOrNil(a.durationArg("delay")),
-			MaxAttempts: uint32(a.intArg("attempts")), MaxBad: &facts.Allowance{Records: uint64(a.intArg("bad")), Share: float64(a.intArg("share")) / 100},
-			Labels: parseLabels(a.listArg("labels")), Requires: a.listArg("requires"),
-			User: a.named["user"], Once: a.hasWord("once"), RetainBytes: a.intArg("retain"), Speculate: speculationSetting(a.hasWord("speculate"), a.hasWord("no-speculate")), KeepFor: model.DurationOrNil(a.durationArg("for")),
+		Settings: &facts.JobSettings{
+			Priority: int32(a.intArg("priority")), Weight: weight, StartDelay: model.DurationOrNil(a.durationArg("delay")),
+			MaxAttempts: uint32(a.intArg("attempts")), MaxBad: &facts.BadRecordLimit{MaxRecords: uint64(a.intArg("bad")), Fraction: float64(a.intArg("share")) / 100},
+			RequiredLabels: parseLabels(a.listArg("labels")), PlanningProcessors: a.listArg("requires"),
+			User: a.named["user"], ReadOnce: a.hasWord("once"), RetainBytes: a.intArg("retain"), Speculate: speculationSetting(a.hasWord("speculate"), a.hasWord("no-speculate")), Retention: model.DurationOrNil(a.durationArg("for")),
 			Limits: &pb.Limits{
 				Deadline: model.DurationOrNil(a.durationArg("deadline")), BatchTimeout: model.DurationOrNil(a.durationArg("timeout")), MaxMemoryBytes: a.intArg("mib") << 20,
 				RetryBudget: uint64(a.intArg("budget")), Concurrency: uint32(a.intArg("limit")), Rate: mustParseRate(a.named["rate"]),
 			},
 			Identity: buildJobIdentity(a), StepLimits: stepLimits,
-			FinishBy: int64(a.durationArg("by")), Stream: a.hasWord("stream"), Restartable: a.hasWord("sql"), Rereads: a.hasWord("rereads"),
-			Replaces: uint64(a.intArg("replaces")), Writer: uint64(a.intArg("replaces")),
+			FinishBy: int64(a.durationArg("by")), IsStream: a.hasWord("stream"), IsRestartable: a.hasWord("sql"), CanReread: a.hasWord("rereads"),
+			ReplacedJob: uint64(a.intArg("replaces")), WriterJob: uint64(a.intArg("replaces")),
 		},
 	}
 }
@@ -498,7 +498,7 @@ func (h *harness) buildWorkerAttached(a scriptCommand) ledger.Event {
 	for _, state := range []string{"runs", "waits"} {
 		for _, name := range a.listArg(state) {
 			x := h.leaseByName(name)
-			e.Leases = append(e.Leases, &workpb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, Gpus: x.Gpus, SlotSharer: x.SlotSharer, Started: state == "runs"})
+			e.Leases = append(e.Leases, &workpb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, GpuMask: x.GpuMask, SharesSlot: x.SharesSlot, HasStarted: state == "runs"})
 		}
 	}
 	for _, verb := range []string{"done", "fatal"} {
@@ -546,11 +546,11 @@ func (h *harness) buildOutcome(a scriptCommand, name string) *workpb.Outcome {
 		}
 	}
 	if value := a.named["output"]; value != "" {
-		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: max(a.intArg("bytes"), 1), Records: records}
+		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, BatchCount: 1, Bytes: max(a.intArg("bytes"), 1), Records: records}
 		if strings.HasPrefix(value, "/") {
 			o.Output.Object = value
 		} else {
-			o.Output.Data = []byte(value)
+			o.Output.InlineData = []byte(value)
 		}
 		if o.Counters.BytesOut = o.Output.Bytes; a.hasWord("held") {
 			o.Output.ShuffleServer = &workpb.ShuffleServer{Worker: a.positional[0]}
@@ -569,29 +569,29 @@ func (h *harness) buildOutcome(a scriptCommand, name string) *workpb.Outcome {
 	}
 	// The batch has stopped early. If the script also gives "why", the record at the stop has failed.
 	if a.named["stop"] != "" {
-		o.Stop, o.Failure = &workpb.Stop{At: a.intArg("stop"), FailedTo: a.intArg("stop") + 1, Failure: o.Failure}, nil
+		o.EarlyStop, o.Failure = &workpb.EarlyStop{Position: a.intArg("stop"), FailedTo: a.intArg("stop") + 1, Failure: o.Failure}, nil
 	}
-	o.Input = a.named["input"]
+	o.InputName = a.named["input"]
 	switch call := parseCallItem(a); {
 	case call == nil:
-	case o.Stop != nil:
-		o.Stop.Call, o.Stop.Failure.BadRecords = call, []*pb.BadRecord{{Record: call.Name, Reason: call.Error}}
+	case o.EarlyStop != nil:
+		o.EarlyStop.FailedCall, o.EarlyStop.Failure.BadRecords = call, []*pb.BadRecord{{Record: call.Name, Reason: call.Error}}
 	case o.Failure != nil:
 		o.Class, o.Failure.BadRecords = model.ClassDoneWithSkips, []*pb.BadRecord{{Record: call.Name, Reason: call.Error}}
 	default:
-		o.Calls = []*pb.Item{call}
+		o.NotableCalls = []*pb.Item{call}
 	}
-	o.Last = a.hasWord("last")
-	o.Loading = model.DurationOrNil(a.durationArg("loading"))
+	o.IsLast = a.hasWord("last")
+	o.LoadTime = model.DurationOrNil(a.durationArg("loading"))
 	if value := a.named["letters"]; value != "" {
-		o.Letters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: max(a.intArg("skipped"), 1), Data: []byte(value)}
+		o.DeadLetters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, BatchCount: 1, Records: max(a.intArg("skipped"), 1), InlineData: []byte(value)}
 		if strings.HasPrefix(value, "/") {
-			o.Letters.Object, o.Letters.Data = value, nil
+			o.DeadLetters.Object, o.DeadLetters.InlineData = value, nil
 		}
 	}
 	for _, word := range a.listArg("cuts") {
 		at, _ := strconv.ParseInt(word, 10, 64)
-		o.Cuts = append(o.Cuts, at)
+		o.SplitPoints = append(o.SplitPoints, at)
 	}
 	return o
 }

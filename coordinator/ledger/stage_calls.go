@@ -20,7 +20,7 @@ import (
 
 // callPlan returns the plan's description of how the stage calls the user's code, or nil if the stage makes no such
 // calls.
-func (s *stage) callPlan() *workpb.Calls {
+func (s *stage) callPlan() *workpb.CallTraits {
 	if !s.runsSteps() {
 		return nil
 	}
@@ -74,7 +74,7 @@ func (l *Ledger) callStartWindow(batch *batch, worker *workers.Worker) time.Dura
 
 // elapsedExcludingLoading returns the duration of an attempt, minus the time needed to start its process.
 func elapsedExcludingLoading(o *workpb.Outcome) time.Duration {
-	return o.Elapsed.AsDuration() - o.Loading.AsDuration()
+	return o.Elapsed.AsDuration() - o.LoadTime.AsDuration()
 }
 
 // maxBatchSizeForRowLimit returns the maximum batch size for a stage that ends when it reaches a LIMIT. It estimates how
@@ -121,11 +121,11 @@ func (s *stage) lastNeededPosition() model.Position {
 func reportedRange(o *workpb.Outcome) model.Range {
 	r := model.RangeFromProto(o.Range)
 	switch {
-	case o.Stop == nil:
-	case o.Stop.At > int64(r.From):
-		r.To = model.Position(o.Stop.At)
+	case o.EarlyStop == nil:
+	case o.EarlyStop.Position > int64(r.From):
+		r.To = model.Position(o.EarlyStop.Position)
 	default:
-		r.To = model.Position(o.Stop.FailedTo)
+		r.To = model.Position(o.EarlyStop.FailedTo)
 	}
 	return r
 }
@@ -147,12 +147,12 @@ func (l *Ledger) refuseEarlyStop(lease *lease, worker *workers.Worker, o *workpb
 // lease has ended.
 func (l *Ledger) handleEarlyStop(lease *lease, worker *workers.Worker, outcome *workpb.Outcome) {
 	stage := l.stageForRange(model.RangeFromProto(outcome.Range))
-	from := model.Position(outcome.Stop.At)
-	to := model.Position(outcome.Stop.FailedTo)
+	from := model.Position(outcome.EarlyStop.Position)
+	to := model.Position(outcome.EarlyStop.FailedTo)
 	var failed *batch
 	callRetries := outcome.CallRetries
 	switch {
-	case outcome.Stop.At > outcome.Range.From:
+	case outcome.EarlyStop.Position > outcome.Range.From:
 		done := model.ShallowCopy(outcome)
 		done.Range = reportedRange(outcome).Proto()
 		l.handleSuccessfulOutcome(lease, worker, done)
@@ -174,18 +174,18 @@ func (l *Ledger) handleEarlyStop(lease *lease, worker *workers.Worker, outcome *
 	// Recording the outcome may have ended the stage, through a LIMIT or too many bad records.
 	stageRuns := l.liveJobs[stage.job.ID] == stage.job && stage.job.openStageAt(stage.index) == stage
 	// Create a batch for the failed record only if it is free. Otherwise it already has a batch, or is done.
-	if stageRuns && outcome.Stop.Failure != nil && stage.isRangeFree(from, to) {
+	if stageRuns && outcome.EarlyStop.Failure != nil && stage.isRangeFree(from, to) {
 		failed = l.addBatch(stage, from, to)
 		failed.leasesGranted = max(failed.leasesGranted, 1)
 	}
 	if failed != nil {
 		l.fleet.RecordFailure(worker)
-		stage.job.history.RecordFailedCall(failed.inputRange(), worker.ID, outcome.Stop)
+		stage.job.history.RecordFailedCall(failed.inputRange(), worker.ID, outcome.EarlyStop)
 		attemptErr := attemptError{
-			class: model.ClassRetryable, failure: outcome.Stop.Failure, reason: truncatedFailureMessage(outcome.Stop.Failure),
+			class: model.ClassRetryable, failure: outcome.EarlyStop.Failure, reason: truncatedFailureMessage(outcome.EarlyStop.Failure),
 			fence: model.FenceFromProto(outcome.Fence), worker: worker.ID, attemptNumber: failed.leasesGranted, callRetries: callRetries,
 		}
-		if p := outcome.Stop.Postponed; failed.canMakePostponedRetry(p) {
+		if p := outcome.EarlyStop.PostponedRetry; failed.canMakePostponedRetry(p) {
 			l.recordFailureBlame(failed, worker, attemptErr)
 			l.postponeRetry(failed, attemptErr, p)
 		} else {
@@ -216,12 +216,12 @@ func (l *Ledger) handleFinalCallFailure(batch *batch, worker *workers.Worker, at
 	}
 	batch.rerunForbidden = true
 	l.logFailedAttempt(batch, &facts.RangeFailed{
-		Fence:       attemptErr.fence.Proto(),
-		Class:       attemptErr.class,
-		Detail:      attemptErr.failure,
-		UsesAttempt: true,
-		Call:        true,
-		CallRetries: attemptErr.callRetries,
+		Fence:                attemptErr.fence.Proto(),
+		Class:                attemptErr.class,
+		Detail:               attemptErr.failure,
+		UsesAttempt:          true,
+		ItemRetriesExhausted: true,
+		CallRetries:          attemptErr.callRetries,
 	})
 	l.applyVerdict(batch, l.buildFailedBatch(batch).DecideAfterLastCall())
 }

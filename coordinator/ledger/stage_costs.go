@@ -54,13 +54,13 @@ func (l *Ledger) recordBatchCost(stage *stage, lease *lease, o *workpb.Outcome) 
 
 // batchTiming returns a successful batch's timing, without the time for loading code and waiting for a link.
 func (s *stage) batchTiming(lease *lease, outcome *workpb.Outcome) batching.BatchTiming {
-	seeking := outcome.Seeking.AsDuration()
+	seeking := outcome.SeekTime.AsDuration()
 	// The wait for the link may overlap the seeking and the loading, so subtract them to avoid counting time twice.
-	onLink := max(linkWaitTime(outcome.LinkWait)-seeking-outcome.Loading.AsDuration(), 0)
+	onLink := max(linkWaitTime(outcome.LinkWait)-seeking-outcome.LoadTime.AsDuration(), 0)
 	timing := batching.BatchTiming{
 		From: model.Position(outcome.Range.From), PositionCount: model.Position(outcome.Range.To - outcome.Range.From),
 		RunTime: elapsedExcludingLoading(outcome) - seeking - onLink, SeekTime: seeking, CallWaitTime: outcome.RetryTime.AsDuration(),
-		HandedBackRecords: outcome.Stop != nil && outcome.Stop.Failure == nil || outcome.ReturnedFrom > 0, CallStartWindow: lease.callStartWindow,
+		HandedBackRecords: outcome.EarlyStop != nil && outcome.EarlyStop.Failure == nil || outcome.ReturnedFrom > 0, CallStartWindow: lease.callStartWindow,
 		PredatesReset: lease.grantedAt < s.recordsReturnedAt,
 	}
 

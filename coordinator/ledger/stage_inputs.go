@@ -35,7 +35,7 @@ func (s *stage) isInIteration() bool {
 
 // outputsReadBy yields the inputs of the read r. Each input is a range with an output, along with the number of the
 // stage that produced it.
-func (j *job) outputsReadBy(read *workpb.Read) iter.Seq2[int, *state.OutputSpan] {
+func (j *job) outputsReadBy(read *workpb.StageRead) iter.Seq2[int, *state.OutputSpan] {
 	return func(yield func(int, *state.OutputSpan) bool) {
 		for _, stage := range read.Stages {
 			// Skip a stage that feeds a pipeline, because its outputs are read through a queue.
@@ -103,7 +103,7 @@ func (l *Ledger) spillOversizedInputs(stage *stage) {
 	}
 	for _, read := range stage.upstreamReads {
 		for _, span := range stage.job.outputsReadBy(read) {
-			inline += len(span.Value.GetData())
+			inline += len(span.Value.GetInlineData())
 		}
 	}
 	stage.awaitsSpill = inline > limit
@@ -155,7 +155,7 @@ func outputsOverlappingBatch[T any](batch *batch, all *batching.Spans[T], output
 }
 
 // upstreamOutputs returns the outputs that a batch receives from the read r.
-func (b *batch) upstreamOutputs(read *workpb.Read) (list []*workpb.Output) {
+func (b *batch) upstreamOutputs(read *workpb.StageRead) (list []*workpb.Output) {
 	job := b.stage.job
 	if read.Mode != workpb.ReadMode_READ_MODE_FORWARD {
 		for _, span := range job.outputsReadBy(read) {

@@ -38,7 +38,7 @@ var roleTraits = [...]struct {
 // roleForStage returns the role of a stage, assuming that its inputs don't have to be merged first.
 func roleForStage(job *state.Job, index int) stageRole {
 	switch stagePlan := job.StagePlan(index); {
-	case index == 0 && job.Settings.Stream:
+	case index == 0 && job.Settings.IsStream:
 		return rolePlanStream
 	case index == 0:
 		return rolePlan

@@ -35,7 +35,7 @@ func (s *stage) driverLease() *lease {
 // job. Besides driver leases, this applies to the planning lease of a job that replaces a stream, because the
 // planning may have run in the old stream's slot.
 func (ls *lease) passesSlotsToDriver() bool {
-	return ls.isDriver() || ls.kind == model.KindPlan && ls.batch.stage.job.Settings.Replaces != 0
+	return ls.isDriver() || ls.kind == model.KindPlan && ls.batch.stage.job.Settings.ReplacedJob != 0
 }
 
 // reserveSlotsForDriver reserves the slots of an ended lease for the next driver lease of its job.
@@ -101,7 +101,7 @@ func (l *Ledger) batchOutrankingDriver(stream *job, worker *workers.Worker) *bat
 func (l *Ledger) outranksStreamDriver(job, stream *job) bool {
 	usable := func(lease *lease) bool { return job.queue.group.checkRequirements(lease.worker).Kind == placement.OK }
 	switch {
-	case model.JobID(job.Settings.Replaces) == stream.ID:
+	case model.JobID(job.Settings.ReplacedJob) == stream.ID:
 		return job.leaseCount == 0
 	// The driver stays, because the other job can take the slot of one of the stream's executors instead.
 	case slices.ContainsFunc(stream.oldestStage().executors.leases, usable):
@@ -118,7 +118,7 @@ func (l *Ledger) isStarvedByDrivers(batch *batch, worker *workers.Worker) bool {
 	job := batch.stage.job
 	yields := func(lease *lease) bool {
 		stream := lease.batch.stage.job
-		return stream == job || model.JobID(job.Settings.Replaces) == stream.ID || job.Settings.Priority > stream.Settings.Priority
+		return stream == job || model.JobID(job.Settings.ReplacedJob) == stream.ID || job.Settings.Priority > stream.Settings.Priority
 	}
 	return worker.LeasedSlots >= worker.Slots && !l.hasNonDriverLeases(worker) && !slices.ContainsFunc(l.loadsByWorker[worker].leases, yields)
 }

@@ -99,7 +99,7 @@ func (l *Ledger) handleExecutorOutcome(lease *lease, o *workpb.Outcome) {
 	pause := ineligibility{class: model.ClassRetryable, expiresAt: lease.grantedAt.Add(minExecutorRegrantDelay)}
 	switch {
 	case model.IsSuccess(o.Class):
-		l.recordIdleProcess(lease, o.Loading.AsDuration())
+		l.recordIdleProcess(lease, o.LoadTime.AsDuration())
 	case o.Class == model.ClassReturned || o.Class == model.ClassCancelled:
 		cause = endReturned
 	case model.IsWorkerSpecificFailure(o.Class):

@@ -102,9 +102,9 @@ func (ls *lease) toBottleneckBatch(to model.Position, records int64, took model.
 		Records:  records,
 		WorkTime: took,
 	}
-	b.InputName = cmp.Or(ls.outcome.GetInput(), ls.historyAttempt.InputName())
+	b.InputName = cmp.Or(ls.outcome.GetInputName(), ls.historyAttempt.InputName())
 	b.LinkWait = linkWaitTime(ls.linkWait.total)
-	for _, call := range ls.outcome.GetCalls() {
+	for _, call := range ls.outcome.GetNotableCalls() {
 		if call.Time.AsDuration() > took/2 {
 			b.SlowRecord = cmp.Or(call.Name, call.File)
 		}

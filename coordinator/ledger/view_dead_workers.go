@@ -106,7 +106,7 @@ func (l *Ledger) recordWorkerFailure(lease *lease, cause leaseEndCause, reason s
 	if o != nil && !model.IsSuccess(o.Class) {
 		class = o.Class
 	}
-	failure := cmp.Or(o.GetStop().GetFailure(), o.GetFailure())
+	failure := cmp.Or(o.GetEarlyStop().GetFailure(), o.GetFailure())
 	message := cmp.Or(failure.GetMessage(), reason)
 	if bad := failure.GetBadRecords(); len(bad) > 0 {
 		message = cmp.Or(bad[0].Reason, message)

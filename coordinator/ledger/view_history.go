@@ -132,8 +132,8 @@ func (l *Ledger) recordEndInHistory(lease *lease, cause leaseEndCause, reason st
 		spanOutcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	case cause != endReported || report == nil:
 		spanOutcome = pb.SpanOutcome_SPAN_OUTCOME_DISCARDED
-	case !model.IsSuccess(report.Class) || report.Stop.GetFailure() != nil:
-		jobHistory.RecordFailure(cmp.Or(report.Stop.GetFailure(), report.Failure), "", l.now)
+	case !model.IsSuccess(report.Class) || report.EarlyStop.GetFailure() != nil:
+		jobHistory.RecordFailure(cmp.Or(report.EarlyStop.GetFailure(), report.Failure), "", l.now)
 	default:
 		spanOutcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	}
@@ -154,7 +154,7 @@ func (l *Ledger) recordEndInHistory(lease *lease, cause leaseEndCause, reason st
 	case cutShort:
 		jobHistory.RecordUnfinishedAttempt(running, nil, "", l.now)
 	// A batch that stopped early is skipped here, because handleEarlyStop records it.
-	case spanOutcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED && report.GetStop() == nil:
+	case spanOutcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED && report.GetEarlyStop() == nil:
 		jobHistory.RecordUnfinishedAttempt(running, report, reason, l.now)
 	}
 	jobHistory.EndAttempt(&lease.historyAttempt, spanOutcome, l.now)

@@ -87,7 +87,7 @@ type StreamMetrics struct {
 func (l *Ledger) StreamMetrics(at model.Time) (list []StreamMetrics) {
 	for _, job := range l.state.Jobs {
 		failed := job.IsStreamAwaitingRetry()
-		if !job.Settings.Stream || job.Phase.HasEnded() && !failed {
+		if !job.Settings.IsStream || job.Phase.HasEnded() && !failed {
 			continue
 		}
 		sum := placement.ComputeJobStats(job, at).Counters
@@ -119,11 +119,11 @@ func (l *Ledger) addFactToCounters(f state.Fact) {
 	counters := &l.counters
 	switch f := f.(type) {
 	case *facts.JobEnded:
-		counters.SlotTime.Add(model.SlotTimeFromProto(f.Time))
+		counters.SlotTime.Add(model.SlotTimeFromProto(f.SlotTime))
 	case *facts.JobRestarted:
-		counters.SlotTime.Add(model.SlotTimeFromProto(f.Time))
+		counters.SlotTime.Add(model.SlotTimeFromProto(f.SlotTime))
 	case *facts.RangeDone:
-		counters.SlotTime.Add(model.SlotTimeFromProto(f.Time))
+		counters.SlotTime.Add(model.SlotTimeFromProto(f.SlotTime))
 		if f.Kind == model.KindMerge || f.Range.Stage == 0 {
 			return
 		}

@@ -133,8 +133,8 @@ func (ls *lease) isSlow(at model.Time) bool {
 // updateProgressDisplay notifies the watchers of a lease's job if a progress report changes the job's view.
 func (l *Ledger) updateProgressDisplay(lease *lease, p *workpb.Progress) {
 	lease.slowRecord = protocol.Clip(p.GetSlowRecord(), protocol.MaxProgressBytes)
-	moved := !isSameProgress(p, lease.lastProgress) || p.ShareDone != lease.reportedFractionDone
-	lease.reportedFractionDone = p.ShareDone
+	moved := !isSameProgress(p, lease.lastProgress) || p.FractionDone != lease.reportedFractionDone
+	lease.reportedFractionDone = p.FractionDone
 	if stage := lease.batch.stage; stage.role != roleStream && (moved || lease.isSlow(l.now)) {
 		l.notifyJobChanged(stage.job.ID)
 	}

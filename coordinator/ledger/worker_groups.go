@@ -78,8 +78,8 @@ func (g *workerGroup) checkRequirements(worker *workers.Worker) placement.Reason
 
 // acquireGroup returns the group for a stage, and creates it if necessary.
 func (l *Ledger) acquireGroup(stage *stage) *workerGroup {
-	labels := needs.Union(stage.needs.Labels, stage.job.Settings.Labels)
-	processors := stage.job.Settings.Requires
+	labels := needs.Union(stage.needs.Labels, stage.job.Settings.RequiredLabels)
+	processors := stage.job.Settings.PlanningProcessors
 	if stage.plan != nil {
 		processors = stage.plan.Requires
 	}

@@ -26,7 +26,7 @@ func (l *Ledger) handleWorkerAttached(e WorkerAttached) {
 		return
 	}
 	if _, known := slices.BinarySearch(l.state.KnownWorkers, worker.ID); !known || knownCertificate != e.CertificateName {
-		l.logFact(&facts.WorkerJoined{Worker: string(worker.ID), Certificate: e.CertificateName})
+		l.logFact(&facts.WorkerJoined{Worker: string(worker.ID), CertificateName: e.CertificateName})
 	}
 	l.deadWorkers.remove(worker.ID)
 	l.joinGroups(worker)
@@ -95,7 +95,7 @@ func (l *Ledger) getOrCreateLoad(worker *workers.Worker) *workerLoad {
 func (l *Ledger) tryAdoptLease(worker *workers.Worker, held *workpb.HeldLease) bool {
 	fence := model.FenceFromProto(held.Fence)
 	if lease := l.leasesByFence[fence]; lease != nil {
-		if held.Started && !lease.isStartConfirmed {
+		if held.HasStarted && !lease.isStartConfirmed {
 			lease.isStartConfirmed = true
 			lease.lastProgressAt = l.now
 		}
@@ -109,15 +109,15 @@ func (l *Ledger) tryAdoptLease(worker *workers.Worker, held *workpb.HeldLease) b
 		return false
 	}
 	slots := int(min(max(held.Slots, 1), uint32(worker.Slots)))
-	if held.SlotSharer && batch.stage.sharesSlots() {
+	if held.SharesSlot && batch.stage.sharesSlots() {
 		slots = 0
 	}
 	lease := l.registerLease(batch, worker, fence, slots)
-	lease.gpus = needs.Devices(held.Gpus) & allGPUs(worker)
-	lease.isStartConfirmed = held.Started
+	lease.gpus = needs.Devices(held.GpuMask) & allGPUs(worker)
+	lease.isStartConfirmed = held.HasStarted
 	lease.lastProgressAt = l.now
 	lease.wasReadopted = fence.Term == l.term
-	lease.ranBeforeAdoption = held.Started
+	lease.ranBeforeAdoption = held.HasStarted
 	// A failover loses Lease.tries_elsewhere, so assume that it was set.
 	batch.retriesOnOtherHost = worker.Host != "" && batch.mayGetExtraAttempt()
 	// The worker has given back part of the range. Log the start again, because the log may still have the

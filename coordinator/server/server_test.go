@@ -93,7 +93,7 @@ func attach(ctx context.Context, conn *grpc.ClientConn, name string) (grpc.BidiS
 		return nil, nil, err
 	}
 	_ = stream.Send(&workpb.SessionRequest{Attach: &workpb.Attach{ // Recv returns the error
-		Worker: name, Session: 1, Slots: 1, Protocol: protocol.Version,
+		Worker: name, Session: 1, Slots: 1, ProtocolVersion: protocol.Version,
 	}})
 	answer, err := stream.Recv()
 	return stream, answer.GetAttached(), err
@@ -111,13 +111,13 @@ func TestServer_ServesHealthSessionsAndClients(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	seen, err := store.OpenFolder(attached.GetStore())
+	seen, err := store.OpenFolder(attached.GetStoreAddress())
 	if err != nil {
 		t.Fatal(err)
 	}
 	probe, err := seen.Read(ctx, attached.GetStoreProbe(), 0, -1)
 	if err != nil {
-		t.Errorf("a worker does not find the store at %s: %v", attached.GetStore(), err)
+		t.Errorf("a worker does not find the store at %s: %v", attached.GetStoreAddress(), err)
 	} else if content, err := io.ReadAll(probe); err != nil || string(content) != attached.GetStoreProbe() {
 		t.Errorf("the probe holds %q, %v", content, err)
 	}

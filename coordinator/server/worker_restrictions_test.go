@@ -140,7 +140,7 @@ func TestWorkerAccess_LimitedToObjectsOfItsLease(t *testing.T) {
 	session, err := workpb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
 	noError(t, err)
 	noError(t, session.Send(&workpb.SessionRequest{Attach: &workpb.Attach{
-		Worker: "w1", Session: 1, Slots: 1, Protocol: protocol.Version, Processors: []string{"command:*"},
+		Worker: "w1", Session: 1, Slots: 1, ProtocolVersion: protocol.Version, Processors: []string{"command:*"},
 	}}))
 	lease := nextLease(t, session)
 	try := func(user string, may bool, name string, ops ...remote.Op) {
@@ -157,7 +157,7 @@ func TestWorkerAccess_LimitedToObjectsOfItsLease(t *testing.T) {
 
 	lease = nextLease(t, session, successfulOutcome(lease, &workpb.Plan{
 		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: 2}},
-		Stages:    []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES}},
+		Stages:    []*workpb.StagePlan{{Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES}},
 	}, nil))
 	try("honest", true, list, remote.Read)
 	// Only a planning lease may write a file list.
@@ -192,7 +192,7 @@ func TestWorkerAccess_MayReadReplacedJobsObjects(t *testing.T) {
 	session, err := workpb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
 	noError(t, err)
 	noError(t, session.Send(&workpb.SessionRequest{Attach: &workpb.Attach{
-		Worker: "w1", Session: 1, Slots: 2, Protocol: protocol.Version, Processors: []string{"command:*", "stream"},
+		Worker: "w1", Session: 1, Slots: 2, ProtocolVersion: protocol.Version, Processors: []string{"command:*", "stream"},
 	}}))
 	first := nextLease(t, session)
 	object := output.Name(first.Range, first.Fence)
@@ -225,7 +225,7 @@ func TestAccess_BookmarkLimitedToOwnerAndLeaseHolder(t *testing.T) {
 	session, err := workpb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
 	noError(t, err)
 	noError(t, session.Send(&workpb.SessionRequest{Attach: &workpb.Attach{
-		Worker: "w1", Session: 1, Slots: 1, Protocol: protocol.Version, Processors: []string{"command:*"},
+		Worker: "w1", Session: 1, Slots: 1, ProtocolVersion: protocol.Version, Processors: []string{"command:*"},
 	}}))
 	lease, all := nextLease(t, session), []remote.Op{remote.Create, remote.List, remote.Read, remote.Delete}
 	try := func(user string, may bool, d *workpb.BookmarkDraft, name string, ops ...remote.Op) {

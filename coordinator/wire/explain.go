@@ -147,7 +147,7 @@ func roundToTwoDigits(d time.Duration) time.Duration {
 	return d.Round(unit)
 }
 
-func formatCutRule(c *workpb.Cut) string {
+func formatCutRule(c *workpb.CutPolicy) string {
 	switch c.GetRule() {
 	case workpb.CutRule_CUT_RULE_ONE:
 		return "The source is one batch."

@@ -20,8 +20,8 @@ func FileListWithoutLayout(p *workpb.Plan) *workpb.FileList {
 }
 
 // FailedFileListSplits returns the first and last split of a failed batch, if its files are in a file list.
-func FailedFileListSplits(failure *facts.Fault) []*workpb.Split {
-	if ends := failure.GetInputs(); len(ends) > 0 && ends[0].Source == nil {
+func FailedFileListSplits(failure *facts.JobFailure) []*workpb.Split {
+	if ends := failure.GetSplits(); len(ends) > 0 && ends[0].Source == nil {
 		return ends
 	}
 	return nil
@@ -40,8 +40,8 @@ func formatFileNumbers(ends []*workpb.Split) string {
 
 // FailureWithFileNames describes why a job failed. It uses the given splits, which include file names, to describe the
 // input of the failed batch.
-func FailureWithFileNames(fact *facts.Fault, splits []*workpb.Split) *pb.Failure {
+func FailureWithFileNames(fact *facts.JobFailure, splits []*workpb.Split) *pb.Failure {
 	fact = model.ShallowCopy(fact)
-	fact.Inputs = splits
+	fact.Splits = splits
 	return jobFailureToProto(fact)
 }

@@ -18,7 +18,7 @@ import (
 // randomPlans returns two forms of the same random plan: one with inline fragments, and one with a file list.
 func randomPlans(t *testing.T, seed uint64) (inline, listed *workpb.Plan) {
 	rng := rand.New(rand.NewPCG(seed, 0))
-	m := &workpb.Plan{Stages: []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}}}}
+	m := &workpb.Plan{Stages: []*workpb.StagePlan{{Cut: &workpb.CutPolicy{Rule: workpb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}}}}
 	unit := workpb.Unit(1 + rng.IntN(3))
 	for range 1 + rng.IntN(8) {
 		f := &workpb.Fragment{Unit: unit, Extent: 1 + rng.Int64N(300), SizeBytes: rng.Int64N(300), Whole: rng.IntN(4) == 0}

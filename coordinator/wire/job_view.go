@@ -41,7 +41,7 @@ func JobToProto(view placement.JobView, id string) *pb.Job {
 		Id:        id,
 		Name:      string(name),
 		Title:     JobTitle(view.Job),
-		Follows:   view.Settings.Stream,
+		Follows:   view.Settings.IsStream,
 		State:     view.PublicState(),
 		Paused:    view.IsPaused,
 		Uploading: view.AwaitsUploads && !view.Phase.HasEnded(),
@@ -50,7 +50,7 @@ func JobToProto(view placement.JobView, id string) *pb.Job {
 		Notes:     buildJobNotes(view),
 		User:      view.Settings.User,
 		Retriable: view.CanReopen() && view.SupersededBy == 0,
-		Kept:      !view.Settings.Once && !view.PlanOnly && !HasExternalOutput(view.EncodedSpec),
+		Kept:      !view.Settings.ReadOnce && !view.PlanOnly && !HasExternalOutput(view.EncodedSpec),
 
 		Bookmark:           jobBookmarkToProto(view.Job),
 		FileFormat:         outputFileFormatName(view),
@@ -120,12 +120,12 @@ func publicOutcomeClass(c model.OutcomeClass) pb.OutcomeClass {
 
 // jobFailureToProto describes why a job failed. The message is the ledger's reason, followed by the worker's error. If the
 // ledger's reason is FailedPermanently, it is left out, because it adds no information.
-func jobFailureToProto(fact *facts.Fault) *pb.Failure {
+func jobFailureToProto(fact *facts.JobFailure) *pb.Failure {
 	f := &pb.Failure{ExitStatus: -1}
 	if fact.Detail != nil {
 		f = model.ShallowCopy(fact.Detail)
 	}
-	f.AfterSource = fact.Range.GetStage() > 0 && len(fact.Inputs) == 0 && len(f.BadRecords) == 0
+	f.AfterSource = fact.Range.GetStage() > 0 && len(fact.Splits) == 0 && len(f.BadRecords) == 0
 	switch {
 	case fact.Class == model.ClassCancelled:
 		f.Message = strings.TrimSuffix("it was cancelled: "+fact.Reason, ": ")
@@ -134,23 +134,23 @@ func jobFailureToProto(fact *facts.Fault) *pb.Failure {
 	case fact.Reason != "" && fact.Reason != ledger.ReasonFailedPermanently:
 		f.Message = fact.Reason + ": " + f.GetMessage()
 	}
-	f.Notes = slices.Concat(fact.Causes, f.Notes)
+	f.Notes = slices.Concat(fact.ReasonNotes, f.Notes)
 	if len(f.Notes) == 0 {
 		f.Notes = []*pb.Note{note.Failed.New("reason", protocol.Clip(f.Message, protocol.MaxReasonBytes))}
 	}
 	// Name the input only if no worker has reported an error, because a worker's error already names it.
-	if fact.Detail == nil && len(fact.Inputs) > 0 && !note.NoEligibleWorker.Caused(f) {
+	if fact.Detail == nil && len(fact.Splits) > 0 && !note.NoEligibleWorker.Caused(f) {
 		protocol.SetInput(f, formatFailedInputRanges(fact))
 	}
 	return f
 }
 
 // formatFailedInputRanges formats the parts of the source that a failed batch read.
-func formatFailedInputRanges(fact *facts.Fault) string {
+func formatFailedInputRanges(fact *facts.JobFailure) string {
 	if ends := FailedFileListSplits(fact); len(ends) > 0 {
 		return formatFileNumbers(ends)
 	}
-	list := fact.Inputs[:min(len(fact.Inputs), MaxFailedInputsShown)]
+	list := fact.Splits[:min(len(fact.Splits), MaxFailedInputsShown)]
 	parts := make([]string, len(list))
 	for i, in := range list {
 		f := in.Source
@@ -224,7 +224,7 @@ func buildRetryWarnings(j *state.Job) []*pb.Note {
 }
 
 // formatDeadLetterRetryFailure returns the note about a failed retry of dead letters.
-func formatDeadLetterRetryFailure(fact *facts.Fault) string {
+func formatDeadLetterRetryFailure(fact *facts.JobFailure) string {
 	firstLine, _, _ := strings.Cut(jobFailureToProto(fact).GetMessage(), "\n")
 	return "the retry of the records that were sent to the dead letters has failed, and the result is unchanged: " + firstLine
 }

@@ -26,7 +26,7 @@ func TestJobFailure_JoinsReasonAndDetail(t *testing.T) {
 		{ledger.ReasonFailedPermanently, nil, ledger.ReasonFailedPermanently},
 		{"a batch failed 4 times", detail, "a batch failed 4 times: no such file"},
 	} {
-		if got := jobFailureToProto(&facts.Fault{Reason: test.reason, Detail: test.failure}); got.GetMessage() != test.want {
+		if got := jobFailureToProto(&facts.JobFailure{Reason: test.reason, Detail: test.failure}); got.GetMessage() != test.want {
 			t.Errorf("%s: got %q, want %q", test.reason, got.GetMessage(), test.want)
 		}
 	}
@@ -38,7 +38,7 @@ func TestJobFailure_NamesInputUnlessWorkerReportedIt(t *testing.T) {
 		{Source: &workpb.Fragment{Path: "/data/a.csv", Unit: workpb.Unit_UNIT_BYTES}, From: 10, To: 20},
 		{Source: &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS}, From: 3, To: 4},
 	}
-	v := &facts.Fault{Reason: "its worker was lost", Inputs: inputs}
+	v := &facts.JobFailure{Reason: "its worker was lost", Splits: inputs}
 	if got, want := jobFailureToProto(v).GetMessage(), "its worker was lost (input: /data/a.csv, bytes 10 to 20; records 3 to 4)"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
@@ -85,8 +85,8 @@ func TestSubmission_SetsResultRetention(t *testing.T) {
 		}
 		e := BuildSubmittedEvent(c.r, nil, "anna")
 		job := JobToProto(newJobView(func(j *state.Job) { j.EncodedSpec, j.Settings, j.PlanOnly = e.Spec, e.Settings, e.PlanOnly }), "id")
-		if job.GetKept() != c.kept || e.Settings.KeepFor.AsDuration() != c.keepFor || job.GetUser() != "anna" {
-			t.Errorf("%s: got KeepFor %v and job %v, want KeepFor %v and kept %v", name, e.Settings.KeepFor.AsDuration(), job, c.keepFor, c.kept)
+		if job.GetKept() != c.kept || e.Settings.Retention.AsDuration() != c.keepFor || job.GetUser() != "anna" {
+			t.Errorf("%s: got KeepFor %v and job %v, want KeepFor %v and kept %v", name, e.Settings.Retention.AsDuration(), job, c.keepFor, c.kept)
 		}
 	}
 }
@@ -95,7 +95,7 @@ func TestExplain_ListsStreamInputs(t *testing.T) {
 	source := &pb.Source{Files: []string{"data/*.json"}, Kafka: &pb.Kafka{Topics: []string{"orders"}}}
 	m := BuildExplainResponse(newJobView(func(j *state.Job) {
 		j.EncodedSpec = model.MustMarshal(&pb.JobSpec{Source: source})
-		j.Plan = &workpb.Plan{Fragments: []*workpb.Fragment{{}}, Stages: []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}}}}
+		j.Plan = &workpb.Plan{Fragments: []*workpb.Fragment{{}}, Stages: []*workpb.StagePlan{{Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}}}}
 	}), nil)
 	inputs := m.GetPlan().GetFragments()
 	if len(inputs) != 2 || inputs[0].GetName() != "data/*.json" || inputs[1].GetName() != "topic orders" || m.GetFragments() != 2 || len(m.GetCutting()) > 0 {

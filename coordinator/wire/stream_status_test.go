@@ -15,13 +15,13 @@ import (
 
 func TestSessionRequest_TruncatesStreamStatus(t *testing.T) {
 	long, far := strings.Repeat("x", 100_000), &timestamppb.Timestamp{Seconds: 1 << 60}
-	beat := &workpb.Heartbeat{Progress: []*workpb.Progress{{ShareDone: float32(math.NaN()), Stream: &pb.StreamStatus{
+	beat := &workpb.Heartbeat{Progress: []*workpb.Progress{{FractionDone: float32(math.NaN()), Stream: &pb.StreamStatus{
 		HeldBackBy: long, Watermark: far,
 		Partitions: slices.Repeat([]*pb.StreamPartition{{Name: long, EventTime: far}}, 1000),
 		Windows:    slices.Repeat([]*pb.ClosedWindow{{Start: far, Rows: 1}}, 10_000),
 	}}}}
 	EventsFromSessionRequest("w", 1, &workpb.SessionRequest{Heartbeat: beat})
-	if text, err := protojson.Marshal(beat); err != nil || len(text) > 12_000 || beat.Progress[0].ShareDone != 0 {
-		t.Errorf("%d bytes, share %v, error %v", len(text), beat.Progress[0].ShareDone, err)
+	if text, err := protojson.Marshal(beat); err != nil || len(text) > 12_000 || beat.Progress[0].FractionDone != 0 {
+		t.Errorf("%d bytes, share %v, error %v", len(text), beat.Progress[0].FractionDone, err)
 	}
 }

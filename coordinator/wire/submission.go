@@ -27,18 +27,18 @@ func BuildSubmittedEvent(r *pb.SubmitJobRequest, client *workpb.ClientOptions, u
 	settings := SettingsFromSpec(r.GetSpec())
 	settings.User = user
 	settings.Groups = groups
-	settings.Summary, settings.Identity = SummarizeSpec(r.GetSpec()), jobspec.IdentityOf(r, client)
-	settings.KeepFor = model.DurationOrNil(r.GetKeepFor().AsDuration())
+	settings.DefaultTitle, settings.Identity = SummarizeSpec(r.GetSpec()), jobspec.IdentityOf(r, client)
+	settings.Retention = model.DurationOrNil(r.GetKeepFor().AsDuration())
 	if r.GetFinishBy() != nil {
 		settings.FinishBy = r.GetFinishBy().AsTime().UnixNano()
 	}
-	settings.Once = r.KeepFor != nil && settings.KeepFor == nil
-	settings.PlainFunctions = client.GetPlainFunctions()
-	settings.Rereads = client.GetRereads()
+	settings.ReadOnce = r.KeepFor != nil && settings.Retention == nil
+	settings.NoAsyncFunctions = client.GetNoAsyncFunctions()
+	settings.CanReread = client.GetCanReread()
 	settings.ReplacesFile = client.GetReplacesFile()
 	settings.Unordered = r.GetSpec().GetSink().GetUnordered() && jobspec.GoesToClient(r.GetSpec().GetSink())
-	if settings.Unordered && !settings.Once {
-		settings.Once = true
+	if settings.Unordered && !settings.ReadOnce {
+		settings.ReadOnce = true
 		settings.RetainBytes = maxRetainedUnorderedBytes
 	}
 	if r.GetKey() != "" {
@@ -100,7 +100,7 @@ func ExtractSpecOverflow(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte 
 	inline.Params = nil
 	encoded := model.MustMarshal(&workpb.JobContext{Spec: overflow, Uploads: r.GetUploads()})
 	sum := sha256.Sum256(encoded)
-	e.Settings.Overflow = &facts.StoredSpec{
+	e.Settings.SpecOverflow = &facts.StoredSpec{
 		ObjectBytes: int64(len(encoded)), Sha256: sum[:],
 		StageBytes: int64(proto.Size(&pb.JobSpec{Stages: overflow.Stages, Params: overflow.Params})),
 	}
@@ -111,24 +111,24 @@ func ExtractSpecOverflow(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte 
 
 // BuildJobRevision converts a job's changed spec and uploads to the form that the ledger stores. If the spec is too large
 // for the ledger, the second result holds the fields that Shorten has removed.
-func BuildJobRevision(old *facts.Settings, spec *pb.JobSpec, files []*pb.Upload) (r *facts.Revision, overflow []byte) {
+func BuildJobRevision(old *facts.JobSettings, spec *pb.JobSpec, files []*pb.Upload) (r *facts.JobRevision, overflow []byte) {
 	s := model.ShallowCopy(old)
 	revised := SettingsFromSpec(spec)
 	s.Priority = revised.Priority
 	s.Weight = revised.Weight
-	s.Delay = revised.Delay
-	s.Labels = revised.Labels
+	s.StartDelay = revised.StartDelay
+	s.RequiredLabels = revised.RequiredLabels
 	s.Limits = revised.Limits
 	s.MaxAttempts = revised.MaxAttempts
 	s.MaxBad = revised.MaxBad
 	s.Speculate = revised.Speculate
 	s.StepLimits = revised.StepLimits
-	s.Summary = SummarizeSpec(spec)
-	s.Overflow = nil
-	s.PlainFunctions = false
+	s.DefaultTitle = SummarizeSpec(spec)
+	s.SpecOverflow = nil
+	s.NoAsyncFunctions = false
 	e := ledger.JobSubmitted{Settings: s, Spec: model.MustMarshal(spec), Uploads: encodeUploads(files)}
 	overflow = ExtractSpecOverflow(&e, &pb.SubmitJobRequest{Spec: spec, Uploads: files})
-	return &facts.Revision{Settings: s, Spec: e.Spec, Uploads: e.Uploads, Retries: spec.Retries}, overflow
+	return &facts.JobRevision{Settings: s, Spec: e.Spec, Uploads: e.Uploads, Retries: spec.Retries}, overflow
 }
 
 // encodeUploads encodes a job's uploads for the ledger.
@@ -176,19 +176,19 @@ func HasExternalOutput(spec []byte) bool {
 }
 
 // SettingsFromSpec extracts the ledger's settings from a spec.
-func SettingsFromSpec(spec *pb.JobSpec) *facts.Settings {
+func SettingsFromSpec(spec *pb.JobSpec) *facts.JobSettings {
 	limits := spec.GetLimits()
 	maxBad := jobspec.MaxBadOf(spec)
-	s := &facts.Settings{
-		Priority:    spec.GetPriority(),
-		Weight:      spec.GetWeight(),
-		Delay:       model.DurationOrNil(spec.GetDelay().AsDuration()),
-		Limits:      limits,
-		Speculate:   spec.Speculate,
-		MaxBad:      &facts.Allowance{Records: maxBad.Records, Share: maxBad.Share},
-		Labels:      spec.GetLabels(),
-		Requires:    processorsNeededToPlan(spec),
-		Restartable: protocol.Restartable(spec),
+	s := &facts.JobSettings{
+		Priority:           spec.GetPriority(),
+		Weight:             spec.GetWeight(),
+		StartDelay:         model.DurationOrNil(spec.GetDelay().AsDuration()),
+		Limits:             limits,
+		Speculate:          spec.Speculate,
+		MaxBad:             &facts.BadRecordLimit{MaxRecords: maxBad.Records, Fraction: maxBad.Share},
+		RequiredLabels:     spec.GetLabels(),
+		PlanningProcessors: processorsNeededToPlan(spec),
+		IsRestartable:      protocol.Restartable(spec),
 	}
 	if slices.ContainsFunc(jobspec.Stages(spec), jobspec.RunsUsersCode) {
 		s.StepLimits = jobspec.AllLimits(spec)[1:]
@@ -199,10 +199,10 @@ func SettingsFromSpec(spec *pb.JobSpec) *facts.Settings {
 	// A stream applies the delay to each record itself, so the ledger doesn't delay the job. By default, a stream
 	// has no limit on retries or bad records.
 	if spec.GetFollow() != nil {
-		s.Stream = true
-		s.Delay = nil
+		s.IsStream = true
+		s.StartDelay = nil
 		if limits.GetMaxBad() == nil {
-			s.MaxBad.Records = math.MaxInt64
+			s.MaxBad.MaxRecords = math.MaxInt64
 		}
 	}
 	return s

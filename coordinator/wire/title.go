@@ -27,8 +27,8 @@ const (
 
 // JobTitle returns a job's name, or else a summary of its stages.
 func JobTitle(j *state.Job) string {
-	if j.Settings.Summary != "" {
-		return j.Settings.Summary
+	if j.Settings.DefaultTitle != "" {
+		return j.Settings.DefaultTitle
 	}
 	name, _ := rawproto.FindField(j.EncodedSpec, specNameFieldNumber)
 	return protocol.Clip(string(name), maxTitleBytes)

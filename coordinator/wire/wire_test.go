@@ -39,15 +39,15 @@ func TestSettingsFromSpec(t *testing.T) {
 		},
 	}
 	s := SettingsFromSpec(spec)
-	if s.Priority != 5 || s.MaxAttempts != 1 || s.Weight != 2.5 || s.Delay.AsDuration() != time.Second || s.Limits.GetConcurrency() != 3 ||
-		s.Limits.GetDeadline().AsDuration() != time.Hour || s.Limits.GetBatchTimeout().AsDuration() != time.Minute || s.MaxBad.Records != 9 || s.Limits.GetRetryBudget() != 11 {
+	if s.Priority != 5 || s.MaxAttempts != 1 || s.Weight != 2.5 || s.StartDelay.AsDuration() != time.Second || s.Limits.GetConcurrency() != 3 ||
+		s.Limits.GetDeadline().AsDuration() != time.Hour || s.Limits.GetBatchTimeout().AsDuration() != time.Minute || s.MaxBad.MaxRecords != 9 || s.Limits.GetRetryBudget() != 11 {
 		t.Errorf("the settings are %+v", s)
 	}
-	if len(s.Labels) != 2 || s.Labels["a"] != "1" {
-		t.Errorf("the labels are %v", s.Labels)
+	if len(s.RequiredLabels) != 2 || s.RequiredLabels["a"] != "1" {
+		t.Errorf("the labels are %v", s.RequiredLabels)
 	}
-	if strings.Join(s.Requires, "|") != "command:/bin/sh|command:my cat|function:f|sql" {
-		t.Errorf("planning requires %q", s.Requires)
+	if strings.Join(s.PlanningProcessors, "|") != "command:/bin/sh|command:my cat|function:f|sql" {
+		t.Errorf("planning requires %q", s.PlanningProcessors)
 	}
 	if d := SettingsFromSpec(&pb.JobSpec{}); d.MaxAttempts != 0 || d.Weight != 0 {
 		t.Errorf("the defaults are %+v", d)
@@ -84,7 +84,7 @@ func validPlan() *workpb.Plan {
 		Stages: []*workpb.StagePlan{
 			{
 				Name: "one", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_ARROW,
-				Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BYTES, Size: 4, MaxFiles: 2, WholeFiles: true}, Requires: []string{"sql"},
+				Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_BYTES, Size: 4, MaxFiles: 2, WholeFiles: true}, Requires: []string{"sql"},
 			},
 			{Name: "two", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_FILES},
 		},
@@ -94,23 +94,23 @@ func validPlan() *workpb.Plan {
 
 func TestJobRevision_ClearsPlainFunctions(t *testing.T) {
 	spec := &pb.JobSpec{Source: &pb.Source{}}
-	submitted := BuildSubmittedEvent(&pb.SubmitJobRequest{Spec: spec}, &workpb.ClientOptions{PlainFunctions: true}, "ann").Settings
-	if revised, _ := BuildJobRevision(submitted, spec, nil); !submitted.PlainFunctions || revised.Settings.PlainFunctions {
-		t.Errorf("got %v and then %v, want true and then false", submitted.PlainFunctions, revised.Settings.PlainFunctions)
+	submitted := BuildSubmittedEvent(&pb.SubmitJobRequest{Spec: spec}, &workpb.ClientOptions{NoAsyncFunctions: true}, "ann").Settings
+	if revised, _ := BuildJobRevision(submitted, spec, nil); !submitted.NoAsyncFunctions || revised.Settings.NoAsyncFunctions {
+		t.Errorf("got %v and then %v, want true and then false", submitted.NoAsyncFunctions, revised.Settings.NoAsyncFunctions)
 	}
 }
 
 func TestSessionRequest_OrdersHeartbeatDrainOutcomesCredit(t *testing.T) {
 	events := EventsFromSessionRequest("w", 3, &workpb.SessionRequest{
-		Credit:    &workpb.Credit{Leases: 2, Ahead: durationpb.New(time.Second)},
-		Outcomes:  []*workpb.Outcome{{Class: 99}, {Class: pb.OutcomeClass_OUTCOME_CLASS_DONE}},
-		Heartbeat: &workpb.Heartbeat{Sequence: 4, Progress: []*workpb.Progress{{Fence: &workpb.Fence{Lease: 5}}}},
-		Drain:     true,
+		Credit:     &workpb.Credit{Leases: 2, MaxPrefetchDuration: durationpb.New(time.Second)},
+		Outcomes:   []*workpb.Outcome{{Class: 99}, {Class: pb.OutcomeClass_OUTCOME_CLASS_DONE}},
+		Heartbeat:  &workpb.Heartbeat{Sequence: 4, Progress: []*workpb.Progress{{Fence: &workpb.Fence{LeaseNumber: 5}}}},
+		IsDraining: true,
 	})
 	if len(events) != 4 {
 		t.Fatalf("got %+v, want 4 events", events)
 	}
-	if h, ok := events[0].(ledger.HeartbeatReceived); !ok || h.Sequence != 4 || h.Worker != "w" || h.Session != 3 || h.Progress[0].Fence.Lease != 5 {
+	if h, ok := events[0].(ledger.HeartbeatReceived); !ok || h.Sequence != 4 || h.Worker != "w" || h.Session != 3 || h.Progress[0].Fence.LeaseNumber != 5 {
 		t.Errorf("event 0: got %+v, want the heartbeat", events[0])
 	}
 	if _, ok := events[1].(ledger.WorkerDrainStarted); !ok {
@@ -125,7 +125,7 @@ func TestSessionRequest_OrdersHeartbeatDrainOutcomesCredit(t *testing.T) {
 }
 
 func TestSanitizeOutcome_ValidatesOutput(t *testing.T) {
-	r, f := &pb.Range{Job: 1, Stage: 1, To: 5}, &workpb.Fence{Log: 1, Term: 2, Lease: 3}
+	r, f := &pb.Range{Job: 1, Stage: 1, To: 5}, &workpb.Fence{LogId: 1, Term: 2, LeaseNumber: 3}
 	one := output.Append(output.Append(nil, []byte("x")))
 	for name, c := range map[string]struct {
 		output *workpb.Output
@@ -133,14 +133,14 @@ func TestSanitizeOutcome_ValidatesOutput(t *testing.T) {
 		valid  bool
 	}{
 		"nothing":                {nil, nil, true},
-		"an empty output":        {&workpb.Output{Kind: 1, Count: 1}, nil, true},
-		"an inline output":       {&workpb.Output{Kind: 1, Records: -1, Data: one}, &workpb.Output{Kind: 1, Count: 1, Data: one}, true},
-		"two inline outputs":     {&workpb.Output{Data: append(one, one...)}, &workpb.Output{Count: 2, Data: append(one, one...)}, true},
-		"an object":              {&workpb.Output{Object: output.Name(r, f), ObjectBytes: 9}, &workpb.Output{Count: 1, Object: output.Name(r, f), ObjectBytes: 9}, true},
+		"an empty output":        {&workpb.Output{Kind: 1, BatchCount: 1}, nil, true},
+		"an inline output":       {&workpb.Output{Kind: 1, Records: -1, InlineData: one}, &workpb.Output{Kind: 1, BatchCount: 1, InlineData: one}, true},
+		"two inline outputs":     {&workpb.Output{InlineData: append(one, one...)}, &workpb.Output{BatchCount: 2, InlineData: append(one, one...)}, true},
+		"an object":              {&workpb.Output{Object: output.Name(r, f), ObjectBytes: 9}, &workpb.Output{BatchCount: 1, Object: output.Name(r, f), ObjectBytes: 9}, true},
 		"another lease's object": {&workpb.Output{Object: output.Name(r, &workpb.Fence{})}, nil, false},
 		"a log entry":            {&workpb.Output{Object: "log/0000000000000001"}, nil, false},
-		"truncated data":         {&workpb.Output{Data: one[:5]}, nil, false},
-		"too much data":          {&workpb.Output{Data: make([]byte, 1<<20)}, nil, false},
+		"truncated data":         {&workpb.Output{InlineData: one[:5]}, nil, false},
+		"too much data":          {&workpb.Output{InlineData: make([]byte, 1<<20)}, nil, false},
 	} {
 		o := sanitizedOutcome(&workpb.Outcome{Fence: f, Range: r, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Output: c.output})
 		if c.valid != model.IsSuccess(o.Class) || !proto.Equal(o.Output, c.want) {
@@ -150,7 +150,7 @@ func TestSanitizeOutcome_ValidatesOutput(t *testing.T) {
 }
 
 func newJobView(change func(*state.Job)) placement.JobView {
-	j := &state.Job{Settings: &facts.Settings{}, Phase: state.PhaseRunning, EncodedSpec: model.MustMarshal(&pb.JobSpec{Priority: 3, Name: "n", Labels: map[string]string{"a": "b"}})}
+	j := &state.Job{Settings: &facts.JobSettings{}, Phase: state.PhaseRunning, EncodedSpec: model.MustMarshal(&pb.JobSpec{Priority: 3, Name: "n", Labels: map[string]string{"a": "b"}})}
 	change(j)
 	return placement.JobView{Job: j}
 }
@@ -158,13 +158,13 @@ func newJobView(change func(*state.Job)) placement.JobView {
 func TestJobView_SetsFailureOnlyInFailedState(t *testing.T) {
 	for _, test := range []struct {
 		bad   int64
-		retry *facts.Fault
+		retry *facts.JobFailure
 		want  pb.JobState
 	}{
 		{0, nil, pb.JobState_JOB_STATE_DONE},
 		{1, nil, pb.JobState_JOB_STATE_PARTIAL},
-		{1, &facts.Fault{Class: model.ClassFatal}, pb.JobState_JOB_STATE_FAILED},
-		{1, &facts.Fault{Class: model.ClassCancelled}, pb.JobState_JOB_STATE_CANCELLED},
+		{1, &facts.JobFailure{Class: model.ClassFatal}, pb.JobState_JOB_STATE_FAILED},
+		{1, &facts.JobFailure{Class: model.ClassCancelled}, pb.JobState_JOB_STATE_CANCELLED},
 	} {
 		j := JobToProto(newJobView(func(j *state.Job) {
 			stage := &state.Stage{}
@@ -181,7 +181,7 @@ func TestJobView_ConvertsNameFailureAndStats(t *testing.T) {
 	skips := &pb.Failure{BadRecords: make([]*pb.BadRecord, 15)}
 	v := newJobView(func(j *state.Job) {
 		j.Phase, j.SkippedRecordReports = state.PhaseFailed, []*pb.Failure{skips, skips}
-		j.Failure = &facts.Fault{Class: model.ClassExpired, Reason: "a batch failed 4 times", Detail: &pb.Failure{Message: "no such file", ExitStatus: -1}}
+		j.Failure = &facts.JobFailure{Class: model.ClassExpired, Reason: "a batch failed 4 times", Detail: &pb.Failure{Message: "no such file", ExitStatus: -1}}
 	})
 	v.Stats = placement.JobStats{FinishedBatches: 4, MeanBatchRecords: 100, MeanBatchTime: 2 * time.Second, Elapsed: 20 * time.Second, TimeLeft: -1}
 	j := JobToProto(v, "id")
@@ -229,10 +229,10 @@ func TestSanitizeOutcome_TruncatesOversizedFields(t *testing.T) {
 func TestSessionRequest_DropsUnknownFields(t *testing.T) {
 	o := &workpb.Outcome{
 		Class: model.ClassDoneWithSkips, Range: &pb.Range{}, Elapsed: durationpb.New(1), Counters: &pb.Counters{},
-		Failure: &pb.Failure{}, Output: &workpb.Output{Object: output.Name(nil, nil)}, Letters: &workpb.Output{Data: output.Append(nil)},
+		Failure: &pb.Failure{}, Output: &workpb.Output{Object: output.Name(nil, nil)}, DeadLetters: &workpb.Output{InlineData: output.Append(nil)},
 	}
 	p := &workpb.Progress{Fence: &workpb.Fence{Signature: make([]byte, 1000)}}
-	for _, m := range []proto.Message{o.Range, o.Elapsed, o.Counters, o.Failure, o.Output, o.Letters, p} {
+	for _, m := range []proto.Message{o.Range, o.Elapsed, o.Counters, o.Failure, o.Output, o.DeadLetters, p} {
 		m.ProtoReflect().SetUnknown(protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), make([]byte, 1000)))
 	}
 	events := EventsFromSessionRequest("w", 1, &workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}, Heartbeat: &workpb.Heartbeat{Progress: []*workpb.Progress{p}}})
@@ -244,7 +244,7 @@ func TestSessionRequest_DropsUnknownFields(t *testing.T) {
 
 func FuzzSessionRequest(f *testing.F) {
 	f.Add(model.MustMarshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{{Class: 1, Plan: validPlan()}}}))
-	f.Add(model.MustMarshal(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}, Drain: true}))
+	f.Add(model.MustMarshal(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}, IsDraining: true}))
 	f.Add(model.MustMarshal(&workpb.SessionRequest{Attach: &workpb.Attach{Worker: "w", Leases: []*workpb.HeldLease{{}}, Outcomes: []*workpb.Outcome{{}}}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		r := &workpb.SessionRequest{}
@@ -266,23 +266,23 @@ func FuzzSessionRequest(f *testing.F) {
 func TestSanitizeOutcome_MergeKeepsOneOutputAndNoPlan(t *testing.T) {
 	o := sanitizedOutcome(&workpb.Outcome{
 		Kind: pb.LeaseKind_LEASE_KIND_MERGE, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: validPlan(),
-		Output: &workpb.Output{Object: output.Name(nil, nil), Count: 1 << 40},
+		Output: &workpb.Output{Object: output.Name(nil, nil), BatchCount: 1 << 40},
 	})
-	if o.Plan != nil || o.Output.Count != 1 {
+	if o.Plan != nil || o.Output.BatchCount != 1 {
 		t.Errorf("got %+v, want one output and no plan", o)
 	}
 }
 
 func TestSanitizeOutcome_RejectsStopOutsideBatch(t *testing.T) {
 	failed := &pb.Failure{Message: "no"}
-	for stop, valid := range map[*workpb.Stop]bool{
-		{At: 11}: true, {At: 10}: false, {At: 20}: false, {At: -1}: false,
-		{At: 10, FailedTo: 11, Failure: failed}: true, {At: 19, FailedTo: 20, Failure: failed}: true,
-		{At: 9, FailedTo: 11, Failure: failed}: false, {At: 12, FailedTo: 12, Failure: failed}: false,
-		{At: 19, FailedTo: 21, Failure: failed}: false,
+	for stop, valid := range map[*workpb.EarlyStop]bool{
+		{Position: 11}: true, {Position: 10}: false, {Position: 20}: false, {Position: -1}: false,
+		{Position: 10, FailedTo: 11, Failure: failed}: true, {Position: 19, FailedTo: 20, Failure: failed}: true,
+		{Position: 9, FailedTo: 11, Failure: failed}: false, {Position: 12, FailedTo: 12, Failure: failed}: false,
+		{Position: 19, FailedTo: 21, Failure: failed}: false,
 	} {
 		for _, kind := range []model.LeaseKind{model.KindProcess, model.KindDeadLetter} {
-			o := &workpb.Outcome{Kind: kind, Class: model.ClassDone, Range: &pb.Range{Job: 1, Stage: 1, From: 10, To: 20}, Stop: stop}
+			o := &workpb.Outcome{Kind: kind, Class: model.ClassDone, Range: &pb.Range{Job: 1, Stage: 1, From: 10, To: 20}, EarlyStop: stop}
 			if sanitizeOutcome(o, "w"); model.IsSuccess(o.Class) != (valid && kind == model.KindProcess) {
 				t.Errorf("%v with the stop %v has the class %v", kind, stop, o.Class)
 			}
@@ -291,8 +291,8 @@ func TestSanitizeOutcome_RejectsStopOutsideBatch(t *testing.T) {
 }
 
 func TestSanitizeOutcome_ClampsPartialTimesToElapsed(t *testing.T) {
-	o := &workpb.Outcome{Elapsed: durationpb.New(time.Second), Loading: durationpb.New(-time.Hour), Seeking: durationpb.New(time.Hour)}
-	if sanitizeOutcome(o, "w"); o.Loading.AsDuration() != 0 || o.Seeking.AsDuration() != time.Second {
+	o := &workpb.Outcome{Elapsed: durationpb.New(time.Second), LoadTime: durationpb.New(-time.Hour), SeekTime: durationpb.New(time.Hour)}
+	if sanitizeOutcome(o, "w"); o.LoadTime.AsDuration() != 0 || o.SeekTime.AsDuration() != time.Second {
 		t.Errorf("got %v, want no loading and a second of seeking", o)
 	}
 }

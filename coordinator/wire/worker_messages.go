@@ -33,7 +33,7 @@ func BuildAttachedEvent(a *workpb.Attach) ledger.WorkerAttached {
 	for _, o := range a.GetOutcomes() {
 		sanitizeOutcome(o, model.WorkerID(a.GetWorker()))
 	}
-	crash := a.GetCrash()
+	crash := a.GetLastCrash()
 	timeLeft := a.GetTimeLeft().AsDuration()
 	if a.GetTimeLeft() != nil {
 		timeLeft = min(max(timeLeft, 1), maxAllocationTimeLeft)
@@ -51,12 +51,12 @@ func BuildAttachedEvent(a *workpb.Attach) ledger.WorkerAttached {
 		Host:               a.GetHost(),
 		Zone:               a.GetZone(),
 		AllocationTimeLeft: timeLeft,
-		SupervisorID:       a.GetSupervisor(),
+		SupervisorID:       a.GetSupervisorId(),
 		ExchangeAddress:    normalizeIPAddress(a.GetExchangeAddress()),
 		LastCrash: workers.CrashReport{
 			Count:         crash.GetCount(),
 			Reason:        protocol.Clip(crash.GetReason(), maxCrashReasonBytes),
-			WasDeliberate: crash.GetDeliberate(),
+			WasDeliberate: crash.GetWasDeliberate(),
 		},
 	}}
 }
@@ -80,10 +80,10 @@ func EventsFromSessionRequest(worker model.WorkerID, session model.SessionID, r 
 		for i, p := range h.Progress {
 			h.Progress[i] = &workpb.Progress{
 				Fence: model.FenceFromProto(p.Fence).Proto(), Records: p.Records, Bytes: p.Bytes,
-				Status:     protocol.Clip(p.Status, protocol.MaxProgressBytes),
-				SlowRecord: protocol.Clip(p.SlowRecord, protocol.MaxProgressBytes),
-				ShareDone:  clampFloat(p.ShareDone, 1), Stream: sanitizeStreamStatus(p.Stream),
-				Input: protocol.Clip(p.Input, protocol.MaxProgressBytes), Call: protocol.ClipItem(p.Call),
+				Status:       protocol.Clip(p.Status, protocol.MaxProgressBytes),
+				SlowRecord:   protocol.Clip(p.SlowRecord, protocol.MaxProgressBytes),
+				FractionDone: clampFloat(p.FractionDone, 1), Stream: sanitizeStreamStatus(p.Stream),
+				InputName: protocol.Clip(p.InputName, protocol.MaxProgressBytes), CurrentCall: protocol.ClipItem(p.CurrentCall),
 				Programs: protocol.ClipPrograms(p.Programs), ReturnedFrom: p.ReturnedFrom, LinkWait: sanitizeLinkWait(p.LinkWait, maxAllocationTimeLeft),
 			}
 		}
@@ -93,7 +93,7 @@ func EventsFromSessionRequest(worker model.WorkerID, session model.SessionID, r 
 			RefusesShuffleCopies: h.RefusesCopies,
 		})
 	}
-	if r.GetDrain() {
+	if r.GetIsDraining() {
 		events = append(events, ledger.WorkerDrainStarted{Worker: worker, Session: session})
 	}
 	for _, o := range r.GetOutcomes() {
@@ -102,15 +102,15 @@ func EventsFromSessionRequest(worker model.WorkerID, session model.SessionID, r 
 	if len(r.GetOutcomes()) > 0 {
 		events = append(events, ledger.OutcomesReported{Worker: worker, Session: session, Outcomes: r.GetOutcomes()})
 	}
-	for _, job := range r.GetMigrated()[:min(len(r.GetMigrated()), maxCreditPerMessage)] {
+	for _, job := range r.GetMigratedJobs()[:min(len(r.GetMigratedJobs()), maxCreditPerMessage)] {
 		events = append(events, ledger.OutputsMigrated{Worker: worker, Session: session, Job: model.JobID(job)})
 	}
 	if c := r.GetCredit(); c != nil {
 		events = append(events, ledger.CreditGranted{
-			Worker: worker, Session: session, Leases: int(min(c.GetLeases(), maxCreditPerMessage)), MaxPrefetchDuration: max(c.GetAhead().AsDuration(), 0),
+			Worker: worker, Session: session, Leases: int(min(c.GetLeases(), maxCreditPerMessage)), MaxPrefetchDuration: max(c.GetMaxPrefetchDuration().AsDuration(), 0),
 		})
 	}
-	for _, p := range r.GetPermits()[:min(len(r.GetPermits()), maxCreditPerMessage)] {
+	for _, p := range r.GetPermitRequests()[:min(len(r.GetPermitRequests()), maxCreditPerMessage)] {
 		events = append(events, ledger.PermitsRequested{
 			Worker:  worker,
 			Session: session,
@@ -143,17 +143,17 @@ func sanitizeOutcome(o *workpb.Outcome, worker model.WorkerID) {
 		elapsed := max(d.AsDuration(), 0)
 		*d = durationpb.Duration{Seconds: int64(elapsed / time.Second), Nanos: int32(elapsed % time.Second)}
 	}
-	o.Loading = clampDuration(o.Loading, o.Elapsed.AsDuration())
+	o.LoadTime = clampDuration(o.LoadTime, o.Elapsed.AsDuration())
 	o.RateWait = clampDuration(o.RateWait, o.Elapsed.AsDuration())
 	o.LinkWait = sanitizeLinkWait(o.LinkWait, o.Elapsed.AsDuration())
-	o.RetryTime = clampDuration(o.RetryTime, o.Elapsed.AsDuration()-o.Loading.AsDuration())
+	o.RetryTime = clampDuration(o.RetryTime, o.Elapsed.AsDuration()-o.LoadTime.AsDuration())
 	o.RetriedError = protocol.Clip(o.RetriedError, protocol.MaxProgressBytes)
-	o.Input = protocol.Clip(o.Input, protocol.MaxProgressBytes)
-	o.Calls = o.Calls[:min(len(o.Calls), protocol.MaxCallItems)]
-	for i, call := range o.Calls {
-		o.Calls[i] = protocol.ClipItem(call)
+	o.InputName = protocol.Clip(o.InputName, protocol.MaxProgressBytes)
+	o.NotableCalls = o.NotableCalls[:min(len(o.NotableCalls), protocol.MaxCallItems)]
+	for i, call := range o.NotableCalls {
+		o.NotableCalls[i] = protocol.ClipItem(call)
 	}
-	o.Seeking = clampDuration(o.Seeking, o.Elapsed.AsDuration()-o.Loading.AsDuration())
+	o.SeekTime = clampDuration(o.SeekTime, o.Elapsed.AsDuration()-o.LoadTime.AsDuration())
 	if o.Counters != nil {
 		sanitizeCounters(o.Counters)
 	}
@@ -170,14 +170,14 @@ func sanitizeOutcome(o *workpb.Outcome, worker model.WorkerID) {
 	shuffleServer := o.Output.GetShuffleServer()
 	partner := o.Output.GetPartner()
 	o.Output, err = sanitizeOutput(o.Output, o.Range, o.Fence)
-	if err == nil && o.Letters != nil {
-		o.Letters, err = sanitizeOutput(o.Letters, output.Letters(o.Range), o.Fence)
+	if err == nil && o.DeadLetters != nil {
+		o.DeadLetters, err = sanitizeOutput(o.DeadLetters, output.Letters(o.Range), o.Fence)
 	}
 	if err == nil && shuffleServer != nil && o.Output.GetObject() != "" {
 		shuffleServer.Worker = string(worker)
 		err = setShuffleServers(o.Output, shuffleServer, partner)
 	}
-	if err == nil && o.Stop != nil {
+	if err == nil && o.EarlyStop != nil {
 		err = sanitizeEarlyStop(o)
 	}
 	if err != nil {
@@ -218,20 +218,20 @@ const maxPostponedRetryDelay = time.Minute
 // sanitizeEarlyStop validates the position at which a batch has stopped early. It returns an error if that position lies
 // outside the batch, or if the batch has made no progress.
 func sanitizeEarlyStop(o *workpb.Outcome) error {
-	s := o.Stop
+	s := o.EarlyStop
 	from := o.Range.GetFrom()
 	to := model.RetainedRange(o.Range, o.ReturnedFrom).GetTo()
-	if p := s.Postponed; p != nil {
-		s.Postponed = &workpb.PostponedRetry{Number: p.Number, Pause: clampDuration(p.Pause, maxPostponedRetryDelay)}
+	if p := s.PostponedRetry; p != nil {
+		s.PostponedRetry = &workpb.PostponedRetry{Number: p.Number, Backoff: clampDuration(p.Backoff, maxPostponedRetryDelay)}
 	}
 	s.Failure = protocol.ClipFailure(s.Failure)
-	s.Call = protocol.ClipItem(s.Call)
-	valid := from < s.At && s.At < to
+	s.FailedCall = protocol.ClipItem(s.FailedCall)
+	valid := from < s.Position && s.Position < to
 	if s.Failure != nil {
-		valid = from <= s.At && s.At < s.FailedTo && s.FailedTo <= to
+		valid = from <= s.Position && s.Position < s.FailedTo && s.FailedTo <= to
 	}
 	if !valid || o.Kind != model.KindProcess {
-		return fmt.Errorf("a batch from %d to %d can't stop at %d", from, to, s.At)
+		return fmt.Errorf("a batch from %d to %d can't stop at %d", from, to, s.Position)
 	}
 	return nil
 }
@@ -252,7 +252,7 @@ const maxInlineOutputBytes = 64<<10 + 1<<10
 // lease.
 func sanitizeOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.Output, err error) {
 	object := m.GetObject()
-	data := m.GetData()
+	data := m.GetInlineData()
 	var points []*workpb.SeekPoint
 	// Compute the count here instead of trusting the worker, because readers allocate memory based on it.
 	count := int64(1)
@@ -275,8 +275,8 @@ func sanitizeOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.O
 		}
 	}
 	*m = workpb.Output{
-		Kind: knownEnumOrZero(m.Kind), Bytes: max(m.Bytes, 0), Records: max(m.Records, 0), Count: count,
-		Object: object, ObjectBytes: max(m.ObjectBytes, 0), Data: data, SeekPoints: points, IndexBytes: max(m.IndexBytes, 0),
+		Kind: knownEnumOrZero(m.Kind), Bytes: max(m.Bytes, 0), Records: max(m.Records, 0), BatchCount: count,
+		Object: object, ObjectBytes: max(m.ObjectBytes, 0), InlineData: data, SeekPoints: points, IndexBytes: max(m.IndexBytes, 0),
 	}
 	return m, nil
 }
@@ -325,7 +325,7 @@ func validateReportedPlan(o *workpb.Outcome) error {
 			return fmt.Errorf("fragment %s has a unit of number %d: the worker that planned it is newer than its coordinator", f.Path, f.Unit)
 		}
 	}
-	unknownMode := func(r *workpb.Read) bool { return knownEnumOrZero(r.Mode) != r.Mode }
+	unknownMode := func(r *workpb.StageRead) bool { return knownEnumOrZero(r.Mode) != r.Mode }
 	for _, s := range o.Plan.Stages {
 		if knownEnumOrZero(s.Input) != s.Input || knownEnumOrZero(s.Output) != s.Output ||
 			knownEnumOrZero(s.Cut.GetRule()) != s.Cut.GetRule() || slices.ContainsFunc(s.Reads, unknownMode) {

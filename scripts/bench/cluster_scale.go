@@ -207,7 +207,7 @@ func (s *simulation) work(
 	started := s.started
 	sequence := uint64(0)
 	request := &workpb.SessionRequest{Attach: &workpb.Attach{
-		Protocol: protocol.Version, Worker: name, Session: 1, Slots: 1, MemoryBytes: 1 << 30, Processors: []string{"function:nothing"},
+		ProtocolVersion: protocol.Version, Worker: name, Session: 1, Slots: 1, MemoryBytes: 1 << 30, Processors: []string{"function:nothing"},
 	}}
 	for {
 		if request != nil {
@@ -224,10 +224,10 @@ func (s *simulation) work(
 			request = &workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: sequence}}
 		case response := <-responses:
 			if attached := response.GetAttached(); attached != nil {
-				heartbeats.Reset(attached.GetHeartbeat().AsDuration())
+				heartbeats.Reset(attached.GetHeartbeatInterval().AsDuration())
 				s.attached <- struct{}{}
 			}
-			if response.GetHeartbeat() != 0 {
+			if response.GetAckedHeartbeat() != 0 {
 				s.beats.Add(1)
 			}
 			if err := s.count(response.GetAcks()); err != nil {
@@ -244,8 +244,8 @@ func (s *simulation) work(
 // one.
 func (s *simulation) count(acks []*workpb.OutcomeAck) error {
 	for _, ack := range acks {
-		if ack.GetRefused() != "" {
-			return fmt.Errorf("the coordinator refused an outcome: %s", ack.GetRefused())
+		if ack.GetRefusalReason() != "" {
+			return fmt.Errorf("the coordinator refused an outcome: %s", ack.GetRefusalReason())
 		}
 		if s.acks.Add(1) == int64(len(s.jobs)*(1+batchesPerJob)) {
 			close(s.finished)
@@ -262,7 +262,7 @@ var (
 		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: batchesPerJob, Records: batchesPerJob}},
 		Stages: []*workpb.StagePlan{{
 			Name: "nothing", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
-			Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: batchesPerJob},
+			Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: batchesPerJob},
 		}},
 		ResultFormat:  pb.Format_FORMAT_LINES,
 		ResultColumns: []*workpb.Column{{Name: "line", Type: "VARCHAR"}},

@@ -129,7 +129,7 @@ var source = &workpb.Fragment{Extent: emptyBatches}
 // emptyLease returns the lease that a coordinator would grant for an empty batch.
 func emptyLease(at int64) *workpb.Lease {
 	return &workpb.Lease{
-		Fence: &workpb.Fence{Log: 1 << 60, Term: 1, Lease: uint64(at + 1)}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Context: digest,
+		Fence: &workpb.Fence{LogId: 1 << 60, Term: 1, LeaseNumber: uint64(at + 1)}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, ContextDigest: digest,
 		Range:  &pb.Range{Job: 1, Stage: 1, From: at, To: at + 1},
 		Splits: []*workpb.Split{{From: at, To: at + 1, Source: source}}, Batch: uint32(at + 1), Attempt: 1, Slots: 1,
 	}

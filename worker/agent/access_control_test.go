@@ -28,7 +28,7 @@ func TestAttach_DescribesWorkerConfig(t *testing.T) {
 	})
 	defer h.stop()
 	a := awaitRequest(t, b, matchAttach)
-	if a.GetProtocol() != protocol.Version || a.GetZone() != "rack" || a.GetVersion() != "v7" || a.GetIncarnation() != 70 || a.GetSession() != 71 ||
+	if a.GetProtocolVersion() != protocol.Version || a.GetZone() != "rack" || a.GetVersion() != "v7" || a.GetIncarnation() != 70 || a.GetSession() != 71 ||
 		!slices.Equal(a.GetDataRoots(), []string{root}) {
 		t.Errorf("the attach is %v", a)
 	}
@@ -85,13 +85,13 @@ func TestAccessControl_RefusesFilesOutsideDataRoots(t *testing.T) {
 	awaitRequest(t, b, matchAttach)
 	b.responses <- attachedResponse()
 	read := commandGrant(1, "cat")
-	read.Jobs[0].Spec.Source = &pb.Source{Files: []string{base + "/secret"}}
+	read.JobContexts[0].Spec.Source = &pb.Source{Files: []string{base + "/secret"}}
 	read.Grants[0].Splits[0] = &workpb.Split{To: info.Size(), Source: &workpb.Fragment{
 		Path: base + "/secret", SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Unit: workpb.Unit_UNIT_BYTES, Extent: info.Size(),
 	}}
 	written := commandGrant(2, "cat", "-")
-	written.Jobs[0].Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: base + "/out"}}
-	written.Jobs[0].Stage.Output = workpb.OutputKind_OUTPUT_KIND_FILES
+	written.JobContexts[0].Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: base + "/out"}}
+	written.JobContexts[0].Stage.Output = workpb.OutputKind_OUTPUT_KIND_FILES
 	for class, says := range map[pb.OutcomeClass]*workpb.SessionResponse{
 		pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING: read, pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE: written,
 	} {
@@ -114,7 +114,7 @@ func TestJobCleanup_SingleUserExitRemovesUncommittedFiles(t *testing.T) {
 		awaitRequest(t, b, matchAttach)
 		b.responses <- attachedResponse()
 		around, grant := t.TempDir(), commandGrant(5, "cat")
-		job := grant.GetJobs()[0]
+		job := grant.GetJobContexts()[0]
 		job.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: filepath.Join(around, "out")}}
 		job.Stage.Output = workpb.OutputKind_OUTPUT_KIND_FILES
 		var err error

@@ -100,7 +100,7 @@ func (b *fakeCoordinator) Session(stream grpc.BidiStreamingServer[workpb.Session
 		case err := <-b.endSession:
 			return err
 		case beat := <-beats:
-			if err := stream.Send(&workpb.SessionResponse{Heartbeat: beat}); err != nil {
+			if err := stream.Send(&workpb.SessionResponse{AckedHeartbeat: beat}); err != nil {
 				return err
 			}
 		case response := <-b.responses:
@@ -139,7 +139,7 @@ func matchOutcome(r *workpb.SessionRequest) (*workpb.Outcome, bool) {
 
 func attachedResponse(keep ...*workpb.Fence) *workpb.SessionResponse {
 	return &workpb.SessionResponse{Attached: &workpb.Attached{
-		Term: 1, Lease: durationpb.New(10 * time.Second), Heartbeat: durationpb.New(time.Second), Keep: keep,
+		Term: 1, LeaseDuration: durationpb.New(10 * time.Second), HeartbeatInterval: durationpb.New(time.Second), LeasesToKeep: keep,
 	}}
 }
 
@@ -184,7 +184,7 @@ func commandGrant(lease uint64, argv ...string) *workpb.SessionResponse {
 		quoted = append(quoted, "'"+strings.ReplaceAll(arg, "'", `'"'"'`)+"'")
 	}
 	return &workpb.SessionResponse{
-		Jobs: []*workpb.JobContext{{
+		JobContexts: []*workpb.JobContext{{
 			Digest: strings.Join(argv, " "), Job: 1, JobId: "job",
 			Spec: &pb.JobSpec{
 				Source: &pb.Source{Records: []string{"a", "b"}},
@@ -199,8 +199,8 @@ func commandGrant(lease uint64, argv ...string) *workpb.SessionResponse {
 			},
 		}},
 		Grants: []*workpb.Lease{{
-			Fence: &workpb.Fence{Log: 9, Term: 1, Lease: lease}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Slots: 1,
-			Range: &pb.Range{Job: 1, Stage: 1, From: int64(2 * lease), To: int64(2*lease + 2)}, Context: strings.Join(argv, " "),
+			Fence: &workpb.Fence{LogId: 9, Term: 1, LeaseNumber: lease}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Slots: 1,
+			Range: &pb.Range{Job: 1, Stage: 1, From: int64(2 * lease), To: int64(2*lease + 2)}, ContextDigest: strings.Join(argv, " "),
 			Splits: []*workpb.Split{{From: 0, To: 2, Source: &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: 2}}},
 		}},
 	}
@@ -218,7 +218,7 @@ func TestLease_RunsFromGrantToAcknowledgement(t *testing.T) {
 	done := awaitRequest(t, b, matchOutcome)
 	if done.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE || done.GetFence().String() != grant.GetGrants()[0].GetFence().String() ||
 		done.GetRange().String() != grant.GetGrants()[0].GetRange().String() || done.GetKind() != pb.LeaseKind_LEASE_KIND_PROCESS ||
-		done.GetCounters().GetRecordsOut() != 2 || !strings.Contains(string(done.GetOutput().GetData()), "A\nB\n") {
+		done.GetCounters().GetRecordsOut() != 2 || !strings.Contains(string(done.GetOutput().GetInlineData()), "A\nB\n") {
 		t.Errorf("the outcome is %v", done)
 	}
 	b.responses <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: done.GetFence()}}}
@@ -237,7 +237,7 @@ func TestJobCleanup_ConfirmsFlushedLog(t *testing.T) {
 		b.responses <- commandGrant(1, "sh", "-c", script)
 		awaitRequest(t, b, matchOutcome)
 		b.responses <- &workpb.SessionResponse{EndedJobs: []uint64{1}}
-		awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, slices.Contains(r.GetFlushedLogs(), 1) })
+		awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, slices.Contains(r.GetLogFlushedJobs(), 1) })
 		pages := 0
 		for range b.store.List(t.Context(), output.LogPrefix(1), "") {
 			pages++
@@ -272,7 +272,7 @@ func TestSession_ReattachReportsLeasesAndOutcomes(t *testing.T) {
 	if again.GetSession() <= first.GetSession() || !slices.Equal(again.GetJobs(), []uint64{1}) {
 		t.Errorf("session %d, then %d with the jobs %v", first.GetSession(), again.GetSession(), again.GetJobs())
 	}
-	if held := again.GetLeases(); len(held) != 2 || !held[0].GetStarted() || !held[1].GetStarted() || held[0].GetRange().GetFrom() != 6 || held[0].GetSlots() != 1 {
+	if held := again.GetLeases(); len(held) != 2 || !held[0].GetHasStarted() || !held[1].GetHasStarted() || held[0].GetRange().GetFrom() != 6 || held[0].GetSlots() != 1 {
 		t.Errorf("the inventory has %v", held)
 	}
 	b.responses <- attachedResponse(running.GetGrants()[0].GetFence())
@@ -298,9 +298,11 @@ func TestSession_ReconnectsOnLaterTerm(t *testing.T) {
 	first := awaitRequest(t, b, matchAttach)
 	log := []byte("our log")
 	accepted := attachedResponse()
-	accepted.Attached.Log = log
+	accepted.Attached.LogName = log
 	b.responses <- accepted
-	awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, r.GetCredit().GetAhead().AsDuration() > 0 })
+	awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) {
+		return true, r.GetCredit().GetMaxPrefetchDuration().AsDuration() > 0
+	})
 	h.NotifyLeaderElected(log, 1)
 	h.NotifyLeaderElected([]byte("another log"), 9)
 	if awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) {
@@ -347,7 +349,7 @@ func TestShutdown_IdleWorkerExitsAfterDrain(t *testing.T) {
 	awaitRequest(t, b, matchAttach)
 	b.responses <- attachedResponse()
 	h.Drain(time.Minute)
-	awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, r.GetDrain() })
+	awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, r.GetIsDraining() })
 	if err := <-h.runResult; err != nil {
 		t.Errorf("Run = %v", err)
 	}
@@ -361,10 +363,10 @@ func TestShutdown_DrainDeadlineReturnsLeases(t *testing.T) {
 	b.responses <- commandGrant(1, "sleep", "600")
 	b.responses <- commandGrant(2, "cat")
 	awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 })
-	b.responses <- &workpb.SessionResponse{Drain: true, DrainWithin: durationpb.New(time.Millisecond)}
+	b.responses <- &workpb.SessionResponse{Drain: true, DrainTimeout: durationpb.New(time.Millisecond)}
 	for _, lease := range []uint64{2, 1} { // the waiting lease is returned first
 		returned := awaitRequest(t, b, matchOutcome)
-		if returned.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_RETURNED || returned.GetFence().GetLease() != lease || returned.GetRange().GetFrom() != int64(2*lease) {
+		if returned.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_RETURNED || returned.GetFence().GetLeaseNumber() != lease || returned.GetRange().GetFrom() != int64(2*lease) {
 			t.Errorf("the outcome is %v", returned)
 		}
 		b.responses <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: returned.GetFence()}}}
@@ -408,15 +410,15 @@ func TestJobCleanup_FinishesBeforeRetryStarts(t *testing.T) {
 	b.responses <- commandGrant(4, "cat")
 	b.responses <- &workpb.SessionResponse{Revokes: []*workpb.Revoke{{Fence: old.GetGrants()[0].GetFence()}}}
 	for _, want := range []uint64{3, 4} {
-		if got := awaitRequest(t, b, matchOutcome); got.GetFence().GetLease() != want || want == 4 && got.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
-			t.Errorf("lease %d ends as %v, want one of %d", got.GetFence().GetLease(), got, want)
+		if got := awaitRequest(t, b, matchOutcome); got.GetFence().GetLeaseNumber() != want || want == 4 && got.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
+			t.Errorf("lease %d ends as %v, want one of %d", got.GetFence().GetLeaseNumber(), got, want)
 		}
-		b.responses <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: &workpb.Fence{Log: 9, Term: 1, Lease: want}}}}
+		b.responses <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: &workpb.Fence{LogId: 9, Term: 1, LeaseNumber: want}}}}
 	}
 	next := commandGrant(5, "cat")
-	next.Jobs = nil // the worker already has the job's context
+	next.JobContexts = nil // the worker already has the job's context
 	b.responses <- next
-	if got := awaitRequest(t, b, matchOutcome); got.GetFence().GetLease() != 5 || got.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
+	if got := awaitRequest(t, b, matchOutcome); got.GetFence().GetLeaseNumber() != 5 || got.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
 		t.Errorf("the next lease ends as %v", got)
 	}
 }

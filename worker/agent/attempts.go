@@ -62,12 +62,12 @@ func (a *Agent) runAttempt(r *activeAttempt) {
 	defer stop()
 	ctx, endSpan := a.startLeaseSpan(ctx, r)
 	r.runnerCtx.Store(&ctx)
-	if !r.lease.GetSlotSharer() {
+	if !r.lease.GetSharesSlot() {
 		a.busySlotCount.Add(1)
 	}
 	outcome := a.runner.Run(a.withQueryPlanningLimits(ctx, r), r.lease, r.job, &r.progress)
 	r.runnerCtx.Store(nil)
-	if !r.lease.GetSlotSharer() {
+	if !r.lease.GetSharesSlot() {
 		a.busySlotCount.Add(-1)
 	}
 	if a.config.AfterAttempt != nil {
@@ -99,7 +99,7 @@ const discardTimeout = time.Minute
 // deleted later, together with their job.
 func (a *Agent) discardRefusedOutputs(o session.Outcome) {
 	result, _ := o.Result.(*workpb.Outcome) // nil if the lease was given back before it started
-	for _, object := range []string{result.GetOutput().GetObject(), result.GetLetters().GetObject()} {
+	for _, object := range []string{result.GetOutput().GetObject(), result.GetDeadLetters().GetObject()} {
 		if object == "" {
 			continue
 		}

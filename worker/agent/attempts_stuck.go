@@ -85,13 +85,13 @@ func (a *Agent) addCrashReport(attach *workpb.Attach) *workpb.Attach {
 	if s == nil {
 		return attach
 	}
-	attach.Supervisor = s.SupervisorID
+	attach.SupervisorId = s.SupervisorID
 	if s.PreviousCrash == nil {
 		return attach
 	}
-	attach.Crash = &workpb.Crash{Count: s.PreviousCrash.TotalCrashes, Reason: s.PreviousCrash.Reason}
+	attach.LastCrash = &workpb.Crash{Count: s.PreviousCrash.TotalCrashes, Reason: s.PreviousCrash.Reason}
 	if outcome := new(workpb.Outcome); len(s.PreviousCrash.NoteForSuccessor) > 0 && proto.Unmarshal(s.PreviousCrash.NoteForSuccessor, outcome) == nil {
-		attach.Crash.Deliberate = true
+		attach.LastCrash.WasDeliberate = true
 		attach.Outcomes = []*workpb.Outcome{outcome}
 	}
 	return attach

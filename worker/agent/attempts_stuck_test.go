@@ -25,7 +25,7 @@ func TestLease_StuckAttemptRestartsWorker(t *testing.T) {
 			}
 			a := &Agent{config: Config{Supervisor: child}, runner: &attempt.Runner{}}
 			ctx, cancel := context.WithTimeoutCause(t.Context(), timeout, attempt.ErrTimeout)
-			r := &activeAttempt{lease: &workpb.Lease{Fence: &workpb.Fence{Lease: 7}}}
+			r := &activeAttempt{lease: &workpb.Lease{Fence: &workpb.Fence{LeaseNumber: 7}}}
 			r.runnerCtx.Store(&ctx)
 			a.attemptsByFence = map[session.Fence]*activeAttempt{{LeaseNumber: 7}: r}
 			go a.watchForStuckAttempts(t.Context().Done())
@@ -36,13 +36,13 @@ func TestLease_StuckAttemptRestartsWorker(t *testing.T) {
 			synctest.Wait()
 
 			attach := a.addCrashReport(&workpb.Attach{})
-			if attach.GetCrash().GetDeliberate() != restarts {
+			if attach.GetLastCrash().GetWasDeliberate() != restarts {
 				t.Fatalf("after %v: %v", runs, attach)
 			}
 			if !restarts {
 				return
 			}
-			if o := attach.GetOutcomes()[0]; o.GetFence().GetLease() != 7 || o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME {
+			if o := attach.GetOutcomes()[0]; o.GetFence().GetLeaseNumber() != 7 || o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME {
 				t.Errorf("the outcome is %v", o)
 			}
 		})

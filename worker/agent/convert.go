@@ -15,17 +15,17 @@ func (a *Agent) responseFromProto(r *workpb.SessionResponse) session.Response {
 	response := session.Response{
 		Grants: mapSlice(r.GetGrants(), a.leaseFromProto),
 		Acks: mapSlice(r.GetAcks(), func(ack *workpb.OutcomeAck) session.OutcomeAck {
-			return session.OutcomeAck{Fence: fenceFromProto(ack.GetFence()), WasRefused: ack.GetRefused() != ""}
+			return session.OutcomeAck{Fence: fenceFromProto(ack.GetFence()), WasRefused: ack.GetRefusalReason() != ""}
 		}),
 		Revocations: mapSlice(r.GetRevokes(), func(revoke *workpb.Revoke) session.Revocation {
-			return session.Revocation{Fence: fenceFromProto(revoke.GetFence()), OnlyIfQueued: revoke.GetIfWaiting()}
+			return session.Revocation{Fence: fenceFromProto(revoke.GetFence()), OnlyIfQueued: revoke.GetOnlyIfQueued()}
 		}),
-		AckedHeartbeat: r.GetHeartbeat(), ShouldDrain: r.GetDrain(), DrainGracePeriod: r.GetDrainWithin().AsDuration(),
+		AckedHeartbeat: r.GetAckedHeartbeat(), ShouldDrain: r.GetDrain(), DrainGracePeriod: r.GetDrainTimeout().AsDuration(),
 	}
 	if attached := r.GetAttached(); attached != nil {
 		response.Attached = &session.AttachResponse{
-			Term: attached.GetTerm(), LeaseDuration: attached.GetLease().AsDuration(), HeartbeatInterval: attached.GetHeartbeat().AsDuration(),
-			LeasesToKeep: mapSlice(attached.GetKeep(), fenceFromProto),
+			Term: attached.GetTerm(), LeaseDuration: attached.GetLeaseDuration().AsDuration(), HeartbeatInterval: attached.GetHeartbeatInterval().AsDuration(),
+			LeasesToKeep: mapSlice(attached.GetLeasesToKeep(), fenceFromProto),
 		}
 	}
 	return response
@@ -34,13 +34,13 @@ func (a *Agent) responseFromProto(r *workpb.SessionResponse) session.Response {
 func (a *Agent) leaseFromProto(lease *workpb.Lease) session.Lease {
 	job := a.jobsByNumber[lease.GetRange().GetJob()].expandGrant(lease)
 	return session.Lease{
-		Fence: fenceFromProto(lease.GetFence()), Slots: int(lease.GetSlots()), IsSlotSharer: lease.GetSlotSharer(),
+		Fence: fenceFromProto(lease.GetFence()), Slots: int(lease.GetSlots()), IsSlotSharer: lease.GetSharesSlot(),
 		IsStream: job.GetSpec().GetFollow() != nil, Payload: &activeAttempt{lease: lease, job: job},
 	}
 }
 
 func fenceFromProto(f *workpb.Fence) session.Fence {
-	return session.Fence{LogID: f.GetLog(), Term: f.GetTerm(), LeaseNumber: f.GetLease()}
+	return session.Fence{LogID: f.GetLogId(), Term: f.GetTerm(), LeaseNumber: f.GetLeaseNumber()}
 }
 
 // queueMessage queues a message from the session machine to the coordinator.
@@ -48,11 +48,11 @@ func (a *Agent) queueMessage(m session.Message) {
 	a.link.addToUnsentRequest(func(request *workpb.SessionRequest) {
 		if m.Attach != nil {
 			request.Attach = a.addCrashReport(a.attachToProto(m.Attach))
-			request.Attach.RequiredLog = a.link.requiredLog
+			request.Attach.RequiredLogName = a.link.requiredLog
 		}
 		if m.Credit > 0 {
 			if request.Credit == nil {
-				request.Credit = &workpb.Credit{Ahead: durationpb.New(m.MaxPrefetchDuration)}
+				request.Credit = &workpb.Credit{MaxPrefetchDuration: durationpb.New(m.MaxPrefetchDuration)}
 			}
 			request.Credit.Leases += uint32(m.Credit)
 		}
@@ -60,7 +60,7 @@ func (a *Agent) queueMessage(m session.Message) {
 			request.Outcomes = append(request.Outcomes, outcomeToProto(o))
 			a.link.unsentOutcomeBytes += o.ResultBytes
 		}
-		request.Drain = request.Drain || m.IsDraining
+		request.IsDraining = request.IsDraining || m.IsDraining
 	})
 }
 
@@ -90,7 +90,7 @@ func (a *Agent) attachToProto(attach *session.AttachRequest) *workpb.Attach {
 		timeLeft = durationpb.New(attach.RemainingRunTime)
 	}
 	return &workpb.Attach{
-		Worker: c.Name, Session: uint64(attach.Session), Incarnation: c.Incarnation, Protocol: protocol.Version, Version: c.Version,
+		Worker: c.Name, Session: uint64(attach.Session), Incarnation: c.Incarnation, ProtocolVersion: protocol.Version, Version: c.Version,
 		Slots:       uint32(c.Slots),
 		Cores:       uint32(c.Cores),
 		Gpus:        uint32(len(c.GPUs)),
@@ -104,10 +104,10 @@ func (a *Agent) attachToProto(attach *session.AttachRequest) *workpb.Attach {
 			r := held.Lease.Payload.(*activeAttempt)
 			lease := r.lease
 			return &workpb.HeldLease{
-				Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Gpus: lease.GetGpus(),
+				Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), GpuMask: lease.GetGpuMask(),
 				Slots:        uint32(held.Lease.Slots),
-				Started:      held.HasStarted,
-				SlotSharer:   held.Lease.IsSlotSharer,
+				HasStarted:   held.HasStarted,
+				SharesSlot:   held.Lease.IsSlotSharer,
 				ReturnedFrom: r.progress.ReturnedFromPosition(),
 			}
 		}),

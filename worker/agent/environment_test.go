@@ -50,10 +50,10 @@ func TestEnvironment_SetsDefaultVariables(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			grant := commandGrant(1, "sh", "-c", "cat; for v in TZ LANG LANGUAGE LC_ALL PYTHONHASHSEED; do printenv $v || echo unset; done")
-			grant.Jobs[0].Spec.TimeZone = c.zone
-			grant.Jobs[0].Spec.Stages[0].CommandOptions = &pb.CommandOptions{Env: c.jobEnv}
+			grant.JobContexts[0].Spec.TimeZone = c.zone
+			grant.JobContexts[0].Spec.Stages[0].CommandOptions = &pb.CommandOptions{Env: c.jobEnv}
 			done := runOnNewWorker(t, grant, func(config *agent.Config) { config.Environment = c.environment })
-			if got := strings.ReplaceAll(string(done.GetOutput().GetData()), "\n", " "); !strings.Contains(got, "a b "+c.want+" ") {
+			if got := strings.ReplaceAll(string(done.GetOutput().GetInlineData()), "\n", " "); !strings.Contains(got, "a b "+c.want+" ") {
 				t.Errorf("the program printed %q, want %q", got, c.want)
 			}
 			if n := note.MissingTimeZone.In(done.GetCounters().GetNotes()); (n != nil) != c.warns {
@@ -69,15 +69,15 @@ func TestEnvironment_WarnsOnMixedBuilds(t *testing.T) {
 	}
 	grant := func(build string) *workpb.SessionResponse {
 		g := commandGrant(1, "f")
-		g.Jobs[0].Plan.Build = build
-		g.Jobs[0].Spec.Stages[0].Processor = &pb.Stage_Function{Function: "f"}
-		g.Jobs[0].Stage.Steps[0].Processor = &workpb.Step_Function{Function: &workpb.FunctionStep{
+		g.JobContexts[0].Plan.Build = build
+		g.JobContexts[0].Spec.Stages[0].Processor = &pb.Stage_Function{Function: "f"}
+		g.JobContexts[0].Stage.Steps[0].Processor = &workpb.Step_Function{Function: &workpb.FunctionStep{
 			Name: "f", Phase: workpb.FunctionPhase_FUNCTION_PHASE_MAP,
 		}}
 		return g
 	}
 	planning := grant("")
-	planning.Jobs[0].Plan, planning.Jobs[0].Stage = nil, nil
+	planning.JobContexts[0].Plan, planning.JobContexts[0].Stage = nil, nil
 	planning.Grants[0].Kind = pb.LeaseKind_LEASE_KIND_PLAN
 	if got := runOnNewWorker(t, planning, register).GetPlan().GetBuild(); got == "" || got != buildid.Own() {
 		t.Errorf("the plan has the build %q, want %q", got, buildid.Own())

@@ -27,7 +27,7 @@ func (a *Agent) recordFailedOutcome(o *workpb.Outcome) {
 	failure := o.GetFailure()
 	switch o.GetClass() {
 	case pb.OutcomeClass_OUTCOME_CLASS_DONE, pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS:
-		failure = o.GetStop().GetFailure()
+		failure = o.GetEarlyStop().GetFailure()
 		if failure == nil {
 			return
 		}

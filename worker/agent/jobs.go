@@ -16,8 +16,8 @@ type jobState struct {
 	contextByStage    map[uint32]*workpb.JobContext // the context of each stage's latest grant in this session
 	contextByRetry    map[uint32]*workpb.JobContext // the context of each retry's latest grant, to remove that retry's files
 	lastGrantInputs   []*workpb.Output              // the inputs of the latest grant
-	lastGrantTables   []*workpb.Outputs
-	lastGrantOverflow *workpb.Overflow
+	lastGrantTables   []*workpb.OutputList
+	lastGrantOverflow *workpb.OverflowObject
 	permitsByStep     map[uint32]*ratePermits // the permits of each step that has a rate limit
 }
 
@@ -55,19 +55,19 @@ func (j *jobState) expandGrant(grant *workpb.Lease) *workpb.JobContext {
 	if j == nil {
 		return nil
 	}
-	if grant.GetSameInputs() {
+	if grant.GetReusesInputs() {
 		grant.Inputs = j.lastGrantInputs
-		grant.Tables = j.lastGrantTables
+		grant.TableOutputs = j.lastGrantTables
 		grant.Overflow = j.lastGrantOverflow
-		grant.SameInputs = false
+		grant.ReusesInputs = false
 	}
 	j.lastGrantInputs = grant.GetInputs()
-	j.lastGrantTables = grant.GetTables()
+	j.lastGrantTables = grant.GetTableOutputs()
 	j.lastGrantOverflow = grant.GetOverflow()
-	found := j.takeContext(grant.GetContext())
+	found := j.takeContext(grant.GetContextDigest())
 	if found != nil {
 		j.contextByStage[grant.GetRange().GetStage()] = found
-		j.contextByRetry[found.GetRetry()] = found
+		j.contextByRetry[found.GetRetryNumber()] = found
 	}
 	return found
 }
@@ -172,7 +172,7 @@ func (a *Agent) flushJobLog(job uint64) {
 		wait()
 		a.runLocked(func() {
 			if a.sessionMachine.IsAttached() {
-				a.link.addToUnsentRequest(func(request *workpb.SessionRequest) { request.FlushedLogs = append(request.FlushedLogs, job) })
+				a.link.addToUnsentRequest(func(request *workpb.SessionRequest) { request.LogFlushedJobs = append(request.LogFlushedJobs, job) })
 			}
 		})
 	})

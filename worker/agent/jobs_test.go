@@ -34,9 +34,9 @@ func TestJobState_KeepsOneContextPerStage(t *testing.T) {
 			case letter == '|':
 				a.forgetJobContexts()
 			case unicode.IsUpper(letter):
-				a.addJobContext(&workpb.JobContext{Digest: digest, Retry: uint32(strings.Count(digest, "R"))})
+				a.addJobContext(&workpb.JobContext{Digest: digest, RetryNumber: uint32(strings.Count(digest, "R"))})
 			default:
-				grant := &workpb.Lease{Context: digest, Range: &pb.Range{Stage: uint32(1 + strings.Count(digest, "X"))}}
+				grant := &workpb.Lease{ContextDigest: digest, Range: &pb.Range{Stage: uint32(1 + strings.Count(digest, "X"))}}
 				if got := a.jobsByNumber[0].expandGrant(grant).GetDigest(); got != digest {
 					t.Errorf("%s: a grant for %s gets the context %q", c.name, digest, got)
 				}
@@ -61,10 +61,10 @@ func TestJobState_GrantReusesPreviousInputs(t *testing.T) {
 	k := &jobState{}
 	for _, object := range []string{"a", "b"} {
 		outputs := []*workpb.Output{{Object: object}}
-		k.expandGrant(&workpb.Lease{Inputs: outputs, Tables: []*workpb.Outputs{{Outputs: outputs}}})
+		k.expandGrant(&workpb.Lease{Inputs: outputs, TableOutputs: []*workpb.OutputList{{Outputs: outputs}}})
 		for range 2 {
-			grant := &workpb.Lease{SameInputs: true}
-			if k.expandGrant(grant); grant.GetInputs()[0].GetObject() != object || grant.GetTables()[0].GetOutputs()[0].GetObject() != object {
+			grant := &workpb.Lease{ReusesInputs: true}
+			if k.expandGrant(grant); grant.GetInputs()[0].GetObject() != object || grant.GetTableOutputs()[0].GetOutputs()[0].GetObject() != object {
 				t.Errorf("the grant after a grant that reads %s is %v", object, grant)
 			}
 		}

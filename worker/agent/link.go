@@ -109,7 +109,7 @@ func (a *Agent) readResponses(ctx context.Context, l *sessionLink, stream workpb
 		}
 		attached = cmp.Or(response.GetAttached(), attached)
 		// Hide the store's folder from jobs now, before the first lease runs.
-		a.config.DataRoots.HideStore(response.GetAttached().GetStore())
+		a.config.DataRoots.HideStore(response.GetAttached().GetStoreAddress())
 		probe := cmp.Or(response.GetStoreProbe(), response.GetAttached().GetStoreProbe())
 		if err := a.enforceStorePrivacy(ctx, attached, probe); err != nil {
 			return err
@@ -157,7 +157,7 @@ func sendInChunks(stream workpb.WorkerService_SessionClient, request *workpb.Ses
 	rest, err := proto.Marshal(request)
 	for err == nil && len(rest) > 0 {
 		n := min(len(rest), maxRequestChunkBytes)
-		err = stream.Send(&workpb.SessionRequest{Piece: rest[:n], LastPiece: n == len(rest)})
+		err = stream.Send(&workpb.SessionRequest{Chunk: rest[:n], IsLastChunk: n == len(rest)})
 		rest = rest[n:]
 	}
 	return err
@@ -173,7 +173,7 @@ func (l *sessionLink) takeNextRequest() *workpb.SessionRequest {
 	defer l.mu.Unlock()
 	next := l.unsentRequest
 	if next.Attach == nil && next.Credit == nil && next.Heartbeat == nil &&
-		!next.Drain && len(next.Outcomes)+len(next.Permits)+len(next.Migrated)+len(next.FlushedLogs) == 0 {
+		!next.IsDraining && len(next.Outcomes)+len(next.PermitRequests)+len(next.MigratedJobs)+len(next.LogFlushedJobs) == 0 {
 		return nil
 	}
 	l.unsentRequest = &workpb.SessionRequest{}
@@ -217,7 +217,7 @@ func (a *Agent) handleResponse(l *sessionLink, response *workpb.SessionResponse)
 		return
 	}
 	a.logCoordinatorWarning(response.GetWarning())
-	for _, job := range response.GetJobs() {
+	for _, job := range response.GetJobContexts() {
 		a.addJobContext(job)
 	}
 	if attached := response.GetAttached(); attached != nil {
@@ -245,10 +245,10 @@ func (a *Agent) handleResponse(l *sessionLink, response *workpb.SessionResponse)
 // handleAttached handles the coordinator's answer to an attach.
 func (a *Agent) handleAttached(attached *workpb.Attached) {
 	a.lastDisconnect = disconnectInfo{}
-	a.attachedLogName = attached.GetLog()
+	a.attachedLogName = attached.GetLogName()
 	a.config.AttachPolicy.RecordAttach(a.link.remoteAddress, a.attachedLogName)
-	a.log.Info("attached", "session", uint64(a.sessionMachine.SessionNumber()), "term", attached.GetTerm(), "lease", attached.GetLease().AsDuration(),
-		"heartbeat", attached.GetHeartbeat().AsDuration(), "kept", len(attached.GetKeep()), "dropped", len(attached.GetDrop()),
+	a.log.Info("attached", "session", uint64(a.sessionMachine.SessionNumber()), "term", attached.GetTerm(), "lease", attached.GetLeaseDuration().AsDuration(),
+		"heartbeat", attached.GetHeartbeatInterval().AsDuration(), "kept", len(attached.GetLeasesToKeep()), "dropped", len(attached.GetLeasesToDrop()),
 		"coordinator", a.link.remoteAddress, "coordinator_version", attached.GetVersion())
 	a.connectStore(a.link.remoteAddress, a.link.isOffMachine, attached)
 }

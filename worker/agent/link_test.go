@@ -12,7 +12,7 @@ import (
 
 func TestLink_SplitsLargeOutcomesAcrossRequests(t *testing.T) {
 	a := &Agent{link: &sessionLink{unsentRequest: &workpb.SessionRequest{}}}
-	outcome := &workpb.Outcome{Output: &workpb.Output{Data: make([]byte, maxOutcomeBytesPerRequest/3)}}
+	outcome := &workpb.Outcome{Output: &workpb.Output{InlineData: make([]byte, maxOutcomeBytesPerRequest/3)}}
 	for _, want := range [][]int{{2}, {3, 3, 1}, {1}, {3, 2}} { // outcomes per message
 		for _, n := range want {
 			a.queueMessage(session.Message{Outcomes: slices.Repeat([]session.Outcome{{Result: outcome, ResultBytes: int64(proto.Size(outcome))}}, n)})
@@ -39,15 +39,15 @@ func (r *recordingStream) Send(m *workpb.SessionRequest) error {
 }
 
 func TestLink_SendsLargeRequestInChunks(t *testing.T) {
-	want := &workpb.SessionRequest{Outcomes: []*workpb.Outcome{{Output: &workpb.Output{Data: make([]byte, 2*maxRequestChunkBytes)}}}}
+	want := &workpb.SessionRequest{Outcomes: []*workpb.Outcome{{Output: &workpb.Output{InlineData: make([]byte, 2*maxRequestChunkBytes)}}}}
 	to := &recordingStream{}
 	if err := sendInChunks(to, want); err != nil {
 		t.Fatal(err)
 	}
 	var joined []byte
 	for i, m := range to.sent {
-		if joined = append(joined, m.GetPiece()...); len(m.GetPiece()) > maxRequestChunkBytes || m.GetLastPiece() != (i == 2) {
-			t.Errorf("piece %d has %d bytes, and last_piece is %t", i, len(m.GetPiece()), m.GetLastPiece())
+		if joined = append(joined, m.GetChunk()...); len(m.GetChunk()) > maxRequestChunkBytes || m.GetIsLastChunk() != (i == 2) {
+			t.Errorf("piece %d has %d bytes, and last_piece is %t", i, len(m.GetChunk()), m.GetIsLastChunk())
 		}
 	}
 	got := &workpb.SessionRequest{}

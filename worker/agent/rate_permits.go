@@ -84,7 +84,7 @@ func (a *Agent) requestJobPermits(job uint64) {
 func (a *Agent) requestStepPermits(job uint64, step uint32) {
 	if n := len(a.jobsByNumber[job].getOrCreatePermits(step).waitingCalls); n > 0 && a.sessionMachine.IsAttached() {
 		a.link.addToUnsentRequest(func(r *workpb.SessionRequest) {
-			r.Permits = append(r.Permits, &workpb.Permits{Job: job, Step: step, Calls: uint32(n)})
+			r.PermitRequests = append(r.PermitRequests, &workpb.RatePermits{Job: job, Step: step, Calls: uint32(n)})
 		})
 	}
 }
@@ -93,7 +93,7 @@ func (a *Agent) requestStepPermits(job uint64, step uint32) {
 // repeats the request after an attach or a grant. An earlier request may have been lost, either because its
 // session ended or because the job had no lease on this worker.
 func (a *Agent) handleRatePermits(response *workpb.SessionResponse) {
-	for _, p := range response.GetPermits() {
+	for _, p := range response.GetGrantedPermits() {
 		if k := a.jobsByNumber[p.GetJob()]; k != nil {
 			k.getOrCreatePermits(p.GetStep()).addGranted(int(p.GetCalls()), time.Now())
 			a.requestStepPermits(p.GetJob(), p.GetStep())

@@ -117,7 +117,7 @@ func (s *overlayStore) Read(ctx context.Context, name string, offset, length int
 func (a *Agent) narrowLeaseToDeadLetter(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, letter *pb.DeadLetter) error {
 	lease.Batch = letter.GetBatch()
 	lease.Attempt = max(letter.GetAttempt(), 1)
-	lease.MaySkip = 0
+	lease.DeadLetterBudget = 0
 	i := slices.IndexFunc(lease.GetSplits(), func(s *workpb.Split) bool { return s.GetSource().Place() == letter.GetFile() })
 	if i < 0 {
 		return fmt.Errorf("the record comes from %s, which its batch did not read", letter.GetFile())

@@ -56,17 +56,17 @@ func (a *Agent) handleLocalOutputOrders(response *workpb.SessionResponse) {
 		a.getOrCreateJob(job)
 		a.shuffleServer.AcceptCopies(job)
 	}
-	a.dropLocalOutputs(response.GetDropHeld())
-	if objects := response.GetRepair(); len(objects) > 0 {
+	a.dropLocalOutputs(response.GetLocalOutputsToDrop())
+	if objects := response.GetObjectsToRepair(); len(objects) > 0 {
 		a.goroutines.Go(func() { a.shuffleServer.RepairOutputs(a.ctx, objects) })
 	}
-	for _, job := range response.GetMigrate() {
+	for _, job := range response.GetJobsToMigrate() {
 		a.goroutines.Go(func() {
 			a.shuffleServer.MigrateJob(a.ctx, job)
 			a.runLocked(func() {
 				// Answer in the current session, because on a bad link a migration may outlast every session that orders it.
 				if a.sessionMachine.IsAttached() {
-					a.link.addToUnsentRequest(func(request *workpb.SessionRequest) { request.Migrated = append(request.Migrated, job) })
+					a.link.addToUnsentRequest(func(request *workpb.SessionRequest) { request.MigratedJobs = append(request.MigratedJobs, job) })
 				}
 			})
 		})

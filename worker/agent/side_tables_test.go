@@ -45,9 +45,9 @@ func TestAccessControl_RefusesTableReplacedBySymlink(t *testing.T) {
 	modified, columns := at.UnixNano(), []*workpb.Column{{Name: "a", Type: "BIGINT"}}
 	for lease, path := range []string{table, swapped} {
 		m := commandGrant(uint64(lease+1), path)
-		m.Jobs[0].Spec.Tables = map[string]string{"t": path}
-		m.Jobs[0].Stage.Output = workpb.OutputKind_OUTPUT_KIND_ARROW
-		m.Jobs[0].Stage.Steps = []*workpb.Step{{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{
+		m.JobContexts[0].Spec.Tables = map[string]string{"t": path}
+		m.JobContexts[0].Stage.Output = workpb.OutputKind_OUTPUT_KIND_ARROW
+		m.JobContexts[0].Stage.Steps = []*workpb.Step{{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{
 			Query: "SELECT a FROM batch, t", Tables: []*workpb.Table{{
 				Name: "t", Source: &pb.Source{Files: []string{path}}, Columns: columns,
 				Files: &workpb.Plan{Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Header: new(true)}, Columns: columns, Fragments: []*workpb.Fragment{

@@ -28,7 +28,7 @@ type privateStoreCheck struct {
 // enforceStorePrivacy ends the session if the coordinator's store should be private but this worker can read it. The
 // worker reports this in its next attach, and the coordinator then refuses the worker.
 func (a *Agent) enforceStorePrivacy(ctx context.Context, attached *workpb.Attached, probe string) error {
-	if !attached.GetStorePrivate() || probe == "" {
+	if !attached.GetIsStorePrivate() || probe == "" {
 		return nil
 	}
 	previousProbe := a.privateStoreCheck.lastCheckedProbe.Swap(probe)
@@ -38,7 +38,7 @@ func (a *Agent) enforceStorePrivacy(ctx context.Context, attached *workpb.Attach
 	wait, done := context.WithTimeout(ctx, privacyCheckWaitLimit)
 	go func() {
 		defer done()
-		if a.canReadProbe(attached.GetStore(), probe) {
+		if a.canReadProbe(attached.GetStoreAddress(), probe) {
 			a.privateStoreCheck.isReadable.Store(true)
 			a.runLocked(a.closeLink)
 		}

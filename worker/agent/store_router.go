@@ -69,8 +69,8 @@ func (a *Agent) connectStore(coordinator string, isOffMachine bool, attached *wo
 		return
 	}
 	router := a.storeRouter
-	router.dataLink.Attach(remote.Leader{Address: coordinator, Log: string(attached.GetLog()), Term: attached.GetTerm()})
-	router.isStoreOffMachine.Store(isOffMachine || a.config.DataRoots.Origin() != nil || location.IsURL(attached.GetStore()))
+	router.dataLink.Attach(remote.Leader{Address: coordinator, Log: string(attached.GetLogName()), Term: attached.GetTerm()})
+	router.isStoreOffMachine.Store(isOffMachine || a.config.DataRoots.Origin() != nil || location.IsURL(attached.GetStoreAddress()))
 	a.startStoreSearch(attached, attached.GetStoreProbe())
 }
 
@@ -84,12 +84,12 @@ func (a *Agent) startStoreSearch(attached *workpb.Attached, probe string) {
 	router.probeObjectName = probe
 	router.directStore.Store(nil)
 	router.cancelStoreSearch()
-	if a.config.OpenStore == nil || attached.GetStorePrivate() {
+	if a.config.OpenStore == nil || attached.GetIsStorePrivate() {
 		router.isDirectUnavailable.Store(true)
 	} else if probe != "" {
 		var searchCtx context.Context
 		searchCtx, router.cancelStoreSearch = context.WithCancel(a.ctx)
-		go a.runStoreSearch(searchCtx, attached.GetStore(), router.probeObjectName, router.storesByAddress[attached.GetStore()])
+		go a.runStoreSearch(searchCtx, attached.GetStoreAddress(), router.probeObjectName, router.storesByAddress[attached.GetStoreAddress()])
 	}
 }
 

@@ -89,7 +89,7 @@ func TestStoreAccess_IsDirectOnlyIfProbeMatches(t *testing.T) {
 			}
 			awaitRequest(t, b, matchAttach)
 			hello := attachedResponse()
-			hello.Attached.Store, hello.Attached.StoreProbe = c.address, "store/probe"
+			hello.Attached.StoreAddress, hello.Attached.StoreProbe = c.address, "store/probe"
 			if c.address == "s3://late" {
 				hello.Attached.StoreProbe = ""
 				b.responses <- hello
@@ -109,7 +109,7 @@ func TestStoreAccess_IsDirectOnlyIfProbeMatches(t *testing.T) {
 				if direct := s.createCount.Load() > 0; direct && !c.direct {
 					t.Error("it writes to the store by itself")
 				} else if direct == c.direct {
-					b.responses <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: done.GetFence(), Refused: "the batch is done"}}}
+					b.responses <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: done.GetFence(), RefusalReason: "the batch is done"}}}
 					if deleted := <-b.store.deleted; deleted != object {
 						t.Errorf("%s is deleted, not %s", deleted, object)
 					}
@@ -148,7 +148,7 @@ func TestStoreAccess_WarnsIfStoreIsInDataRoot(t *testing.T) {
 		})
 		awaitRequest(t, b, matchAttach)
 		hello := attachedResponse()
-		hello.Attached.Store, hello.Attached.StoreProbe = here, "store/probe"
+		hello.Attached.StoreAddress, hello.Attached.StoreProbe = here, "store/probe"
 		b.responses <- hello
 		// Wait until the store is opened, which happens after the warning is logged.
 		<-opened
@@ -186,7 +186,7 @@ func TestStoreAccess_CompressesOnlyOverNetwork(t *testing.T) {
 		})
 		awaitRequest(t, b, matchAttach)
 		attached := attachedResponse()
-		attached.Attached.Store, attached.Attached.StorePrivate = through.store, true
+		attached.Attached.StoreAddress, attached.Attached.IsStorePrivate = through.store, true
 		b.responses <- attached
 		b.responses <- commandGrant(1, "head", "-c", "500000", "/dev/zero")
 		o := awaitRequest(t, b, matchOutcome).GetOutput()
@@ -224,7 +224,7 @@ func TestStoreAccess_FallsBackToCoordinator(t *testing.T) {
 	}
 	awaitRequest(t, b, matchAttach)
 	hello := attachedResponse()
-	hello.Attached.Store, hello.Attached.StoreProbe = "s3://store", "store/probe"
+	hello.Attached.StoreAddress, hello.Attached.StoreProbe = "s3://store", "store/probe"
 	b.responses <- hello
 
 	lease := uint64(0)

@@ -48,7 +48,7 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 	// The engine needs no Close, because closing its steps frees all its resources.
 	engine := sql.NewEngine(options)
 	console := cmp.Or(a.config.Console, &Console{})
-	acceptsInputs := job.GetWriter() != "" || slices.Contains(job.GetSpec().GetIfChanged(), pb.IfChanged_IF_CHANGED_KEEP)
+	acceptsInputs := job.GetWriterId() != "" || slices.Contains(job.GetSpec().GetIfChanged(), pb.IfChanged_IF_CHANGED_KEEP)
 	return stream.New(step, job, stream.Deps{
 		Stop: console.StopStream, Draining: a.drainCtx.Done(), DryRun: console.DryRun, Store: a.store, Roots: a.config.DataRoots,
 		TempDir: a.tempFolder.Path(), TempBytes: a.config.TempBytes, Every: job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),

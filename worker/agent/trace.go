@@ -30,10 +30,10 @@ func shouldTraceLease(lease *workpb.Lease) bool {
 
 // startLeaseSpan starts a lease's span if its job is traced. The returned function ends the span.
 func (a *Agent) startLeaseSpan(ctx context.Context, r *activeAttempt) (context.Context, func(*workpb.Outcome)) {
-	if r.job.GetTrace() == "" || !shouldTraceLease(r.lease) {
+	if r.job.GetTraceParent() == "" || !shouldTraceLease(r.lease) {
 		return ctx, func(*workpb.Outcome) {}
 	}
-	ctx, span := telemetry.StartChildSpan(telemetry.WithTraceParent(ctx, r.job.GetTrace()), "lease",
+	ctx, span := telemetry.StartChildSpan(telemetry.WithTraceParent(ctx, r.job.GetTraceParent()), "lease",
 		attribute.String("millrace.job", r.job.GetJobId()), attribute.String("millrace.kind", jobspec.ShortName(r.lease.GetKind())),
 		attribute.String("millrace.stage", r.job.GetStage().GetName()), attribute.Int64("millrace.batch", int64(r.lease.GetBatch())),
 		attribute.Int64("millrace.attempt", int64(r.lease.GetAttempt())), attribute.String("millrace.worker", a.config.Name))

@@ -24,7 +24,7 @@ func TestVerify_RejectsForgedPlans(t *testing.T) {
 	awaitRequest(t, b, matchAttach)
 	b.responses <- attachedResponse()
 	refused := func(what string, m *workpb.SessionResponse) {
-		m.Jobs[0].Digest, m.Grants[0].Context = what, what
+		m.JobContexts[0].Digest, m.Grants[0].ContextDigest = what, what
 		b.responses <- m
 		done := awaitRequest(t, b, matchOutcome)
 		if !isForgedPlanRejection(done) {
@@ -50,7 +50,7 @@ func TestVerify_RejectsForgedPlans(t *testing.T) {
 		`sql {query: "FROM batch" columns {name: "line" type: "INT); COPY batch TO 'x'; SELECT (1"}}`,
 	} {
 		m := commandGrant(uint64(i+1), "cat")
-		if err := prototext.Unmarshal([]byte(step), m.Jobs[0].Stage.Steps[0]); err != nil {
+		if err := prototext.Unmarshal([]byte(step), m.JobContexts[0].Stage.Steps[0]); err != nil {
 			t.Fatal(err)
 		}
 		if duckdb.Built || !strings.HasPrefix(step, "sql") {
@@ -58,20 +58,20 @@ func TestVerify_RejectsForgedPlans(t *testing.T) {
 		}
 	}
 	m := commandGrant(100, "cat")
-	m.Jobs[0].Spec.Follow = &pb.Follow{}
-	m.Jobs[0].Stage.Steps[0].Processor = &workpb.Step_Stream{Stream: &workpb.StreamStep{Merge: commandGrant(0, "id").Jobs[0].Stage.Steps}}
+	m.JobContexts[0].Spec.Follow = &pb.Follow{}
+	m.JobContexts[0].Stage.Steps[0].Processor = &workpb.Step_Stream{Stream: &workpb.StreamStep{Merge: commandGrant(0, "id").JobContexts[0].Stage.Steps}}
 	refused("a program inside a stream", m)
 	m = commandGrant(101, "cat")
 	m.Grants[0].Splits[0].Source = &workpb.Fragment{Path: "/etc/passwd", Unit: workpb.Unit_UNIT_BYTES, Extent: 2}
 	refused("another file", m)
 	m = commandGrant(102, "cat")
 	m.Grants[0].Splits[0].Source = &workpb.Fragment{Path: "/etc/passwd", Unit: workpb.Unit_UNIT_BYTES, Extent: 2}
-	m.Jobs[0].Uploads = []*pb.Upload{{Path: "/t.csv", Table: true}}
+	m.JobContexts[0].Uploads = []*pb.Upload{{Path: "/t.csv", Table: true}}
 	refused("another file, in a job that uploads only a table", m)
 	for i, table := range []*workpb.Table{{}, {Source: &pb.Source{Files: []string{"/t.csv"}}, Columns: []*workpb.Column{{Name: "a", Type: "INT); SELECT (1"}}}} {
 		m = commandGrant(uint64(110+i), "cat")
-		table.Name, m.Jobs[0].Spec.Tables = "t", map[string]string{"t": "/t.csv"}
-		m.Jobs[0].Stage.Steps[0].Processor = &workpb.Step_Sql{Sql: &workpb.SqlStep{Query: "FROM t", Tables: []*workpb.Table{table}}}
+		table.Name, m.JobContexts[0].Spec.Tables = "t", map[string]string{"t": "/t.csv"}
+		m.JobContexts[0].Stage.Steps[0].Processor = &workpb.Step_Sql{Sql: &workpb.SqlStep{Query: "FROM t", Tables: []*workpb.Table{table}}}
 		refused(table.String(), m)
 	}
 	own, secret := &pb.Source{Files: []string{"/t/*.csv"}}, &workpb.Fragment{Path: "/etc/passwd", Unit: workpb.Unit_UNIT_BYTES, Extent: 2}
@@ -91,18 +91,18 @@ func TestVerify_RejectsForgedPlans(t *testing.T) {
 		},
 	} {
 		m = commandGrant(uint64(120+i), "cat")
-		m.Jobs[0].Spec.Tables = map[string]string{"t": "/t/*.csv"}
-		forge(m.Jobs[0], m.Grants[0])
-		refused(m.Jobs[0].String(), m)
+		m.JobContexts[0].Spec.Tables = map[string]string{"t": "/t/*.csv"}
+		forge(m.JobContexts[0], m.Grants[0])
+		refused(m.JobContexts[0].String(), m)
 	}
 	for i, forge := range []func(*workpb.StagePlan){
 		func(s *workpb.StagePlan) { s.Commits = true },
-		func(s *workpb.StagePlan) { s.Cut = &workpb.Cut{Serial: true} },
+		func(s *workpb.StagePlan) { s.Cut = &workpb.CutPolicy{Serial: true} },
 		func(s *workpb.StagePlan) { s.Steps = nil },
 	} {
 		m = commandGrant(uint64(200+i), "cat")
-		forge(m.Jobs[0].Stage)
-		refused(m.Jobs[0].Stage.String(), m)
+		forge(m.JobContexts[0].Stage)
+		refused(m.JobContexts[0].Stage.String(), m)
 	}
 }
 
@@ -112,14 +112,14 @@ func isForgedPlanRejection(o *workpb.Outcome) bool {
 
 func TestVerify_RejectsForgedPlanInReplay(t *testing.T) {
 	m := commandGrant(1, "cat")
-	m.Jobs[0].Stage = commandGrant(1, "id").Jobs[0].Stage
+	m.JobContexts[0].Stage = commandGrant(1, "id").JobContexts[0].Stage
 	expectReplayRefused(t, m)
 }
 
 func expectReplayRefused(t *testing.T, m *workpb.SessionResponse) {
 	t.Helper()
 	config := agent.Config{Name: "client", Slots: 1, MemoryBytes: 1 << 28, TempDir: t.TempDir(), IsSingleUser: true, AllowCommands: command.Allowed{command.Any}}
-	err := agent.Replay(t.Context(), config, &workpb.GetBatchResponse{Context: m.Jobs[0], Lease: m.Grants[0]}, nil, func(o *workpb.Outcome, _ []processor.Part) error {
+	err := agent.Replay(t.Context(), config, &workpb.GetBatchResponse{Context: m.JobContexts[0], Lease: m.Grants[0]}, nil, func(o *workpb.Outcome, _ []processor.Part) error {
 		if !isForgedPlanRejection(o) {
 			t.Errorf("the outcome is %v", o)
 		}
@@ -141,7 +141,7 @@ func TestStoreAccess_ReportsReadablePrivateBucket(t *testing.T) {
 		})
 		awaitRequest(t, b, matchAttach)
 		hello := attachedResponse()
-		hello.Attached.Store, hello.Attached.StorePrivate = "s3://store", true
+		hello.Attached.StoreAddress, hello.Attached.IsStorePrivate = "s3://store", true
 		if late {
 			b.responses <- hello
 			b.responses <- &workpb.SessionResponse{StoreProbe: "probe/1"}
@@ -166,8 +166,8 @@ func TestVerify_RejectsForgedStreamWindows(t *testing.T) {
 		{Start: "1) --", Of: "SELECT 1"},
 	} {
 		m := commandGrant(1, "cat")
-		m.Jobs[0].Spec.Follow = &pb.Follow{}
-		m.Jobs[0].Stage.Steps[0].Processor = &workpb.Step_Stream{Stream: &workpb.StreamStep{Window: w}}
+		m.JobContexts[0].Spec.Follow = &pb.Follow{}
+		m.JobContexts[0].Stage.Steps[0].Processor = &workpb.Step_Stream{Stream: &workpb.StreamStep{Window: w}}
 		expectReplayRefused(t, m)
 	}
 }

@@ -144,8 +144,8 @@ func (r *Runner) CleanUpJob(job uint64, contexts ...*workpb.JobContext) error {
 	for _, c := range contexts {
 		// Prefer a context that has a stage. Such a context includes the plan, which names the folder of an output
 		// table.
-		if contextByRetry[c.GetRetry()].GetStage() == nil {
-			contextByRetry[c.GetRetry()] = c
+		if contextByRetry[c.GetRetryNumber()].GetStage() == nil {
+			contextByRetry[c.GetRetryNumber()] = c
 		}
 	}
 	for _, c := range contextByRetry {
@@ -186,7 +186,7 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 		err = chain.Caught(func() error { return r.runByLeaseKind(ctx, lease, job, files, progress, outcome) })
 	}
 	if err == nil {
-		err = progress.checkBadRecordLimit(lease.GetMaySkip())
+		err = progress.checkBadRecordLimit(lease.GetDeadLetterBudget())
 	}
 	if failed := readFailure.Load(); failed != nil && (err != nil || !toleratesReadFailure(outcome, job)) {
 		err = forbidUncountedRerun(failed, lease, job)
@@ -207,21 +207,21 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 			err = sink.ExplainByBookmark(ctx, r.Store, job.GetPlan().GetBookmark(), err)
 		}
 		exchange.Drop(ctx, r.outputStore(ctx), outcome.GetOutput())
-		exchange.Drop(ctx, r.Store, outcome.GetLetters())
+		exchange.Drop(ctx, r.Store, outcome.GetDeadLetters())
 		outcome.Output = nil
-		outcome.Letters = nil
+		outcome.DeadLetters = nil
 		outcome.Counters = nil
 		outcome.Plan = nil
-		outcome.Cuts = nil
-		outcome.Last = false
-		outcome.Stop = nil
+		outcome.SplitPoints = nil
+		outcome.IsLast = false
+		outcome.EarlyStop = nil
 		class, failure := r.classifyError(ctx, r.recoverTempFolder(ctx, err, generation), lease, job)
 		files.Name(failure)
 		outcome.Class, outcome.Failure = class, protocol.ClipFailure(addInputNameToFailure(failure, err, lease))
 		r.freeDiskAfterFailure(ctx, outcome)
 		return outcome
 	}
-	if stop := outcome.GetStop(); stop.GetFailure() != nil {
+	if stop := outcome.GetEarlyStop(); stop.GetFailure() != nil {
 		files.Name(stop.Failure)
 		stop.Failure = protocol.ClipFailure(stop.Failure)
 	}

@@ -123,7 +123,7 @@ func (b *runnerFixture) runLeaseWithContext(ctx context.Context, c *workpb.JobCo
 	b.Helper()
 	b.lastLeaseNumber++
 	lease := &workpb.Lease{
-		Fence: &workpb.Fence{Log: 7, Term: 1, Lease: b.lastLeaseNumber}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS,
+		Fence: &workpb.Fence{LogId: 7, Term: 1, LeaseNumber: b.lastLeaseNumber}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS,
 		Range: &pb.Range{Job: 1, Stage: 1, From: 10, To: 12}, Batch: 3, Attempt: 2,
 		Splits: []*workpb.Split{{From: 0, To: 2, Source: &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: 2}}},
 	}
@@ -266,7 +266,7 @@ func TestOutputFiles_CommitsOnlyAcceptedAttempts(t *testing.T) {
 	first, second := b.requireDone(b.runLease(c)), b.requireDone(b.runLease(c))
 	// This attempt's outcome is not used, so its file must not be committed.
 	b.requireDone(b.runLease(c))
-	packed := &workpb.Output{Kind: first.GetKind(), Count: 2, Data: append(first.GetData(), second.GetData()...)}
+	packed := &workpb.Output{Kind: first.GetKind(), BatchCount: 2, InlineData: append(first.GetInlineData(), second.GetInlineData()...)}
 	list := b.requireDone(b.runLease(commitStageContext(c, workpb.CommitPhase_COMMIT_PHASE_LIST, workpb.OutputKind_OUTPUT_KIND_BYTES), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PROCESS, packed)))
 	b.requireDone(b.runLease(commitStageContext(c, workpb.CommitPhase_COMMIT_PHASE_PLACE, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PROCESS, list)))
 	names, _ := filepath.Glob(filepath.Join(folder, "*"))
@@ -440,7 +440,7 @@ func TestDeadLetter_SkipsBadRecordsUpToLimit(t *testing.T) {
 		bad - 1: pb.OutcomeClass_OUTCOME_CLASS_FATAL,
 		bad:     pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS,
 	} {
-		o := b.runLease(newJobContext(functionStep("skips")), func(l *workpb.Lease) { l.MaySkip = limit })
+		o := b.runLease(newJobContext(functionStep("skips")), func(l *workpb.Lease) { l.DeadLetterBudget = limit })
 		if o.GetClass() != class || len(o.GetFailure().GetBadRecords()) != 20 {
 			t.Errorf("with %d allowed the outcome is %v", limit, o)
 		}
@@ -469,8 +469,8 @@ func TestFailure_CorruptInputIsFatal(t *testing.T) {
 		return a.Skip(&processor.BadRecord{Reason: fmt.Sprint(err)})
 	})
 	for _, step := range []*workpb.Step{commandStep("cat"), functionStep("skips")} {
-		o := b.runLease(newJobContext(step), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PROCESS, large), func(l *workpb.Lease) { l.MaySkip = 5 })
-		if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_FATAL || o.GetLetters() != nil || !strings.Contains(o.GetFailure().GetMessage(), large.GetObject()) {
+		o := b.runLease(newJobContext(step), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PROCESS, large), func(l *workpb.Lease) { l.DeadLetterBudget = 5 })
+		if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_FATAL || o.GetDeadLetters() != nil || !strings.Contains(o.GetFailure().GetMessage(), large.GetObject()) {
 			t.Errorf("%v: the outcome is %v", step, o)
 		}
 	}

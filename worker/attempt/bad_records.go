@@ -37,7 +37,7 @@ func (r *Runner) runBisectLease(
 		return err
 	}
 	for _, at := range cuts {
-		outcome.Cuts = append(outcome.Cuts, lease.GetRange().GetFrom()+at)
+		outcome.SplitPoints = append(outcome.SplitPoints, lease.GetRange().GetFrom()+at)
 	}
 	if len(cuts) > 0 || lease.GetFailure() == nil {
 		return nil
@@ -178,7 +178,7 @@ func (r *Runner) runDeadLetterLease(
 			return err
 		}
 		return deadLetters.add(&pb.DeadLetter{
-			File: record.File, Offset: record.Offset, RecordBytes: record.Size, Failure: cause, Attempts: lease.GetFailed(),
+			File: record.File, Offset: record.Offset, RecordBytes: record.Size, Failure: cause, Attempts: lease.GetFailureCount(),
 			Attempt: lease.GetFailedAttempt(),
 		}, record.Start)
 	})
@@ -197,7 +197,7 @@ func (r *Runner) runDeadLetterLease(
 	if isForChangedInput(lease) {
 		progress.addNote(note.ItemsChanged.New())
 	}
-	outcome.Letters, err = deadLetters.finish()
+	outcome.DeadLetters, err = deadLetters.finish()
 	return err
 }
 

@@ -26,7 +26,7 @@ import (
 // readDeadLetters returns the dead letters of an outcome.
 func (b *runnerFixture) readDeadLetters(o *workpb.Outcome) (list []*pb.DeadLetter) {
 	b.Helper()
-	frames := o.GetLetters()
+	frames := o.GetDeadLetters()
 	r, err := output.Open(b.Context(), b.Store, frames)
 	if err != nil {
 		b.Fatal(err)
@@ -81,7 +81,7 @@ func (b *runnerFixture) useInputFile(c *workpb.JobContext, name, text string) fu
 }
 
 func withKindAndFailure(k pb.LeaseKind, failure *pb.Failure) func(*workpb.Lease) {
-	return func(l *workpb.Lease) { l.Kind, l.Failure, l.Failed, l.MaySkip = k, failure, 4, 9 }
+	return func(l *workpb.Lease) { l.Kind, l.Failure, l.FailureCount, l.DeadLetterBudget = k, failure, 4, 9 }
 }
 
 // withRange narrows a lease to the positions [from, to).
@@ -108,13 +108,13 @@ func TestDeadLetter_BisectFindsFailingRecord(t *testing.T) {
 		for {
 			o = b.runLease(c, whole, withRange(from, to), withKindAndFailure(pb.LeaseKind_LEASE_KIND_BISECT, said))
 			b.requireDone(o)
-			if len(o.GetCuts()) == 0 {
+			if len(o.GetSplitPoints()) == 0 {
 				break
 			}
-			if half := b.runLease(c, whole, withRange(from, o.GetCuts()[0])); half.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE {
-				said, to = half.GetFailure(), o.GetCuts()[0]
+			if half := b.runLease(c, whole, withRange(from, o.GetSplitPoints()[0])); half.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE {
+				said, to = half.GetFailure(), o.GetSplitPoints()[0]
 			} else {
-				from = o.GetCuts()[0]
+				from = o.GetSplitPoints()[0]
 			}
 		}
 		offset := int64(strings.Index(text, "line 90000\n"))
@@ -154,7 +154,7 @@ func TestDeadLetter_CoversWholeFileIfOutputIsPerFile(t *testing.T) {
 	whole := b.useInputFile(c, "a.txt", "one\ntwo\n")
 	c.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: t.TempDir(), Name: "{name}"}}
 	said := &pb.Failure{Message: "it failed"}
-	if o := b.runLease(c, whole, withKindAndFailure(pb.LeaseKind_LEASE_KIND_BISECT, said)); len(o.GetCuts()) > 0 || o.GetFailure().GetBadRecords()[0].GetOffset() != 0 {
+	if o := b.runLease(c, whole, withKindAndFailure(pb.LeaseKind_LEASE_KIND_BISECT, said)); len(o.GetSplitPoints()) > 0 || o.GetFailure().GetBadRecords()[0].GetOffset() != 0 {
 		t.Errorf("the file is to be cut: %v", o)
 	}
 	if l := b.readDeadLetters(b.runLease(c, whole, withKindAndFailure(pb.LeaseKind_LEASE_KIND_DEAD_LETTER, said))); len(l) != 1 || string(l[0].GetRecord()) != "one\ntwo\n" {
@@ -176,7 +176,7 @@ func TestDeadLetter_StoresSkippedRecords(t *testing.T) {
 		}
 		return failure
 	})
-	allowed := func(l *workpb.Lease) { l.MaySkip = 3 }
+	allowed := func(l *workpb.Lease) { l.DeadLetterBudget = 3 }
 	o := b.runLease(newJobContext(functionStep("skips")), allowed)
 	var got []int
 	for _, l := range b.readDeadLetters(o) {
@@ -189,24 +189,24 @@ func TestDeadLetter_StoresSkippedRecords(t *testing.T) {
 		t.Errorf("the letters have %v bytes, want %v", got, want)
 	}
 	name := output.Name(output.Letters(o.GetRange()), o.GetFence())
-	if object := o.GetLetters().GetObject(); object != name || !strings.HasPrefix(object, "jobs/1/stage-1000/") {
+	if object := o.GetDeadLetters().GetObject(); object != name || !strings.HasPrefix(object, "jobs/1/stage-1000/") {
 		t.Errorf("they lie in %q", object)
 	}
 	if err := b.Store.Delete(t.Context(), name); err != nil {
 		t.Fatal(err)
 	}
 
-	if o := b.runLease(newJobContext(functionStep("skips"))); o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_FATAL || o.GetLetters() != nil {
+	if o := b.runLease(newJobContext(functionStep("skips"))); o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_FATAL || o.GetDeadLetters() != nil {
 		t.Errorf("where none may be left out: %v", o)
 	}
 	failure = errors.New("broken wheel")
-	if o := b.runLease(newJobContext(functionStep("skips")), allowed); o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE || o.GetLetters() != nil {
+	if o := b.runLease(newJobContext(functionStep("skips")), allowed); o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE || o.GetDeadLetters() != nil {
 		t.Errorf("where the step fails: %v", o)
 	}
 	b.expectNoLeftovers()
 
 	sizes, failure = []int{3}, nil
-	if o := b.runLease(newJobContext(functionStep("skips")), allowed); o.GetLetters().GetObject() != "" || len(b.readDeadLetters(o)) != 1 {
-		t.Errorf("a small one is not in the outcome: %v", o.GetLetters())
+	if o := b.runLease(newJobContext(functionStep("skips")), allowed); o.GetDeadLetters().GetObject() != "" || len(b.readDeadLetters(o)) != 1 {
+		t.Errorf("a small one is not in the outcome: %v", o.GetDeadLetters())
 	}
 }

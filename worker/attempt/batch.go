@@ -57,11 +57,11 @@ func (b *batchRun) initStepAttempt(files *uploads.Files, reads []processor.Read)
 		TimeZone: job.GetSpec().GetTimeZone(), Threads: slots, MemoryBytes: r.usableMemoryBytes(job) * int64(slots) / int64(r.Slots),
 		OnlyBatch: isOnlyBatchOfStage(lease, job.GetStage()), Reads: reads, Programs: files.Programs, ModuleRoot: files.ModuleRoot,
 		Read: progress.addInputRead, Delivered: progress.addSinkDeliveries, Status: progress.setStatus, Count: progress.addToCustomCounter, Note: progress.addNote,
-		MaySkip: lease.GetMaySkip() > 0, Divisible: cut.GetRule() != workpb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
+		MaySkip: lease.GetDeadLetterBudget() > 0, Divisible: cut.GetRule() != workpb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
 		Skip: b.skipBadRecord, Log: b.logProgramOutput, TempDir: b.ensureTempDir, Show: progress.setRunningProgram, Shutdown: progress.Shutdown,
-		TriesElsewhere: lease.GetTriesElsewhere(),
+		TriesElsewhere: lease.GetRetriesOnOtherHost(),
 		CheckDisk:      func(stderr string) string { return r.diagnoseFullDisk(progress, stderr) },
-		Last:           func() { b.outcome.Last = true },
+		Last:           func() { b.outcome.IsLast = true },
 		Replan:         func(stages []*workpb.StagePlan) { b.outcome.Plan = &workpb.Plan{Stages: stages} },
 	}
 	if origin := r.DataRoots.Origin(); origin != nil {
@@ -70,12 +70,12 @@ func (b *batchRun) initStepAttempt(files *uploads.Files, reads []processor.Read)
 	if cut.GetSerial() {
 		b.stepAttempt.Stream, b.stepAttempt.LogNote = progress.setStreamStatus, func(n *pb.Note) { b.appendToJobLog([]byte(n.GetText() + "\n")) }
 	}
-	b.stepAttempt.MaySkipInvocations = (b.stepAttempt.MaySkip || lease.GetMaySkipInvocations()) && !job.GetStage().GetInvocations().GetOfItems()
+	b.stepAttempt.MaySkipInvocations = (b.stepAttempt.MaySkip || lease.GetExemptsFailedInvocations()) && !job.GetStage().GetInvocations().GetOfItems()
 	if job.GetStage().GetByItem() {
 		b.stepAttempt.Single = &processor.Single{}
 	}
 	b.stepAttempt.MemoryRemedy = advice.ForQueryMemory(job.GetSpec(), job.GetStage())
-	b.stepAttempt.LeasedGPUs = needs.Devices(lease.GetGpus())
+	b.stepAttempt.LeasedGPUs = needs.Devices(lease.GetGpuMask())
 	if r.AwaitRatePermit != nil {
 		b.stepAttempt.PermitStep = b.awaitRatePermit
 	}

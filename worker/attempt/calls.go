@@ -44,16 +44,16 @@ func (c *callBatchRun) runCallSteps(ctx context.Context, instantFailureStreak *a
 	started := time.Now()
 	planned := c.job.GetStage().GetCalls()
 	rules := processor.CallRules{
-		Retries: int(planned.GetRetries()), For: c.lease.GetCallFor().AsDuration(), Futile: instantFailureStreak,
+		Retries: int(planned.GetRetries()), For: c.lease.GetCallStartWindow().AsDuration(), Futile: instantFailureStreak,
 		MayStop:    planned.GetMayStop() && c.sourceReader.MayLocate(c.lease.GetSplits()),
 		Locate:     func(mark processor.Mark) bool { return c.trySetStopPosition(ctx, mark) },
-		FirstRetry: int(c.lease.GetFirstRetry()), MayPostpone: c.lease.GetMayPostpone(),
+		FirstRetry: int(c.lease.GetFirstRetryNumber()), MayPostpone: c.lease.GetMayPostponeRetry(),
 		HasSuccessfulCall: c.lease.GetHasSuccessfulCall(),
 	}
 	if c.lease.GetMayReturnRecords() {
 		rules.ReturnRecords = func(last processor.Mark) bool { return c.tryReturnRecordsAfter(ctx, last) }
 	}
-	if c.lease.GetLastCall() {
+	if c.lease.GetIsLastCall() {
 		rules.Retries = 0
 		rules.IsExtraAttempt = true
 	}
@@ -68,10 +68,10 @@ func (c *callBatchRun) runCallSteps(ctx context.Context, instantFailureStreak *a
 	err := c.runSteps(ctx, c.withPerStepCallRules(links, limits), in, out)
 	c.disableRecordReturn()
 	report := calls.Report()
-	c.outcome.Calls = calls.Items()
+	c.outcome.NotableCalls = calls.Items()
 	c.outcome.CallRetries = report.Retries
-	c.outcome.Recovered = report.Recovered
-	if c.lease.GetLastCall() || rules.FirstRetry > 0 {
+	c.outcome.RecoveredRecords = report.Recovered
+	if c.lease.GetIsLastCall() || rules.FirstRetry > 0 {
 		c.outcome.CallRetries++
 	}
 	if err != nil {
@@ -82,11 +82,11 @@ func (c *callBatchRun) runCallSteps(ctx context.Context, instantFailureStreak *a
 		c.outcome.RetriedError = protocol.Clip(report.RetriedError, protocol.MaxProgressBytes)
 	}
 	if report.Loading > 0 {
-		c.outcome.Loading = durationpb.New(report.Loading)
+		c.outcome.LoadTime = durationpb.New(report.Loading)
 	}
 	// Report the time before the first call, because the coordinator uses it to size batches.
 	if !report.Began.IsZero() && rules.For > 0 {
-		c.outcome.Seeking = durationpb.New(report.Began.Sub(started) - report.LoadingFirst)
+		c.outcome.SeekTime = durationpb.New(report.Began.Sub(started) - report.LoadingFirst)
 	}
 	c.repeatedRecordCount = report.Repeated
 	if report.Failure != nil && report.Postponed == nil && rules.Retries > 0 {
@@ -204,11 +204,11 @@ func (c *callBatchRun) finalizeStopAndCounts(report processor.CallReport, in pro
 		}
 		start := c.lease.GetRange().GetFrom()
 		bytes = at.BytesBefore
-		c.outcome.Stop = &workpb.Stop{At: start + at.From, Postponed: report.Postponed}
+		c.outcome.EarlyStop = &workpb.EarlyStop{Position: start + at.From, PostponedRetry: report.Postponed}
 		if report.Failure != nil {
-			c.outcome.Stop.Failure = report.Failure.Detail
-			c.outcome.Stop.FailedTo = start + at.To
-			c.outcome.Stop.Call = report.StopItem
+			c.outcome.EarlyStop.Failure = report.Failure.Detail
+			c.outcome.EarlyStop.FailedTo = start + at.To
+			c.outcome.EarlyStop.FailedCall = report.StopItem
 		}
 	}
 	c.progress.bytesRead.Store(bytes)
@@ -235,6 +235,6 @@ func (c *callBatchRun) dropUnreadableFrom(mark processor.Mark, laterSplits []*wo
 // hasStoppedAtFirstRecord reports whether the batch has stopped at its first record, because that record has failed. Such a
 // batch has no output.
 func (b *batchRun) hasStoppedAtFirstRecord() bool {
-	stop := b.outcome.GetStop()
-	return stop != nil && stop.GetAt() == b.lease.GetRange().GetFrom()
+	stop := b.outcome.GetEarlyStop()
+	return stop != nil && stop.GetPosition() == b.lease.GetRange().GetFrom()
 }

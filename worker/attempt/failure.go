@@ -137,6 +137,6 @@ func forbidUncountedRerun(failed *processor.Failure, lease *workpb.Lease, job *w
 // are two such cases. A batch of calls may have stopped before it needed that object. A stream keeps using the
 // previous version of its table.
 func toleratesReadFailure(outcome *workpb.Outcome, job *workpb.JobContext) bool {
-	stop := outcome.GetStop()
+	stop := outcome.GetEarlyStop()
 	return stop != nil && stop.GetFailure() == nil || job.GetStage().GetCut().GetSerial()
 }

@@ -22,7 +22,7 @@ func (r *Runner) offloadFileList(ctx context.Context, lease *workpb.Lease, job *
 	}
 	small := len(plan.GetFragments()) <= protocol.MaxInlineFiles &&
 		proto.Size(&workpb.Plan{Fragments: plan.GetFragments()}) <= overflow.InlineBytes
-	if small || !job.GetMayListFiles() {
+	if small || !job.GetMayUseFileList() {
 		return nil
 	}
 	plan.FileList, err = filelist.Write(ctx, r.Store, output.FileListName(lease.GetRange(), lease.GetFence()), plan.GetFragments())

@@ -20,7 +20,7 @@ func TestProgress_IsEncodableWithInvalidUTF8(t *testing.T) {
 	var live ProgressTracker
 	live.setStatus(strings.Repeat("é", 200)[1:])
 	live.addToCustomCounter(odd, 1)
-	live.countBadRecord(format.ReportOf(&processor.BadRecord{File: odd, Record: []byte(odd), Reason: odd}), &workpb.Lease{MaySkip: 9}, false)
+	live.countBadRecord(format.ReportOf(&processor.BadRecord{File: odd, Record: []byte(odd), Reason: odd}), &workpb.Lease{DeadLetterBudget: 9}, false)
 	for _, m := range []proto.Message{live.Snapshot(nil), live.fillCounters(nil), live.skippedRecordsSummary()} {
 		if _, err := proto.Marshal(m); err != nil {
 			t.Errorf("%T: %v", m, err)

@@ -30,8 +30,8 @@ func (r *Runner) runProcessLease(
 	progress *ProgressTracker,
 	outcome *workpb.Outcome,
 ) error {
-	outcome.Input = protocol.Clip(formatInputName(lease.GetSplits(), redactedFileName), protocol.MaxProgressBytes)
-	progress.setInputName(outcome.Input)
+	outcome.InputName = protocol.Clip(formatInputName(lease.GetSplits(), redactedFileName), protocol.MaxProgressBytes)
+	progress.setInputName(outcome.InputName)
 	stage, err := r.acquireStage(lease, job)
 	if err != nil {
 		return err
@@ -115,7 +115,7 @@ func (b *batchRun) configureShuffleWriter(w *exchange.Writer) {
 func (b *batchRun) finish(ctx context.Context, err error, out outputWriter, name string, hasHeader bool) error {
 	if err == nil {
 		planner.CheckLaterTables(ctx, b.job.GetStage(), b.stepAttempt.Position == 0, b.runner.DataRoots, b.progress.addNote)
-		err = b.progress.checkBadRecordLimit(b.lease.GetMaySkip())
+		err = b.progress.checkBadRecordLimit(b.lease.GetDeadLetterBudget())
 	}
 	if err != nil || b.hasStoppedAtFirstRecord() {
 		out.Abandon()
@@ -133,7 +133,7 @@ func (b *batchRun) finish(ctx context.Context, err error, out outputWriter, name
 func (b *batchRun) finishOutput(ctx context.Context, out outputWriter, name string) (err error) {
 	_, writeSpan := telemetry.StartChildSpan(ctx, "write")
 	defer writeSpan.End()
-	b.outcome.Letters, err = b.deadLetters.finish()
+	b.outcome.DeadLetters, err = b.deadLetters.finish()
 	if err != nil {
 		out.Abandon()
 		return err

@@ -71,8 +71,8 @@ func (p *ProgressTracker) Snapshot(fence *workpb.Fence) *workpb.Progress {
 		programs = append(programs, p.programsByPID[pid])
 	}
 	return &workpb.Progress{
-		Fence: fence, Records: records, Bytes: bytes, ShareDone: p.estimator.Load().updateFractionDone(records, bytes),
-		Status: p.statusText, SlowRecord: slow, Stream: p.currentStreamStatus(), Input: p.inputName, Call: p.callTracker.Load().Running(),
+		Fence: fence, Records: records, Bytes: bytes, FractionDone: p.estimator.Load().updateFractionDone(records, bytes),
+		Status: p.statusText, SlowRecord: slow, Stream: p.currentStreamStatus(), InputName: p.inputName, CurrentCall: p.callTracker.Load().Running(),
 		Programs: protocol.ClipPrograms(programs), ReturnedFrom: p.ReturnedFromPosition(), LinkWait: p.linkWaitProto(),
 	}
 }
@@ -85,8 +85,8 @@ func (p *ProgressTracker) ReturnedFromPosition() int64 { return p.returnedFromPo
 // as given up. This matters after a failover: the old leader may have granted these positions to other leases, and
 // the new leader would otherwise drop those leases.
 func (p *ProgressTracker) RecordEarlyStop(o *workpb.Outcome) {
-	if stop := o.GetStop(); stop != nil {
-		p.returnedFromPosition.Store(max(stop.GetAt(), stop.GetFailedTo()))
+	if stop := o.GetEarlyStop(); stop != nil {
+		p.returnedFromPosition.Store(max(stop.GetPosition(), stop.GetFailedTo()))
 	}
 }
 
@@ -192,9 +192,9 @@ func (p *ProgressTracker) countBadRecord(bad *pb.BadRecord, lease *workpb.Lease,
 	if len(p.badRecordSamples) < protocol.MaxBadRecords {
 		p.badRecordSamples = append(p.badRecordSamples, bad)
 	}
-	if bad.GetFailedInvocation() && lease.GetMaySkipInvocations() {
+	if bad.GetFailedInvocation() && lease.GetExemptsFailedInvocations() {
 		p.exemptBadRecordCount++
-	} else if limit := lease.GetMaySkip(); uint64(p.badRecordCount) > limit && (failImmediately || p.badRecordCount >= protocol.MaxBadRecords) {
+	} else if limit := lease.GetDeadLetterBudget(); uint64(p.badRecordCount) > limit && (failImmediately || p.badRecordCount >= protocol.MaxBadRecords) {
 		return p.badRecordLimitError(limit)
 	}
 	return nil

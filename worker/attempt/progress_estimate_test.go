@@ -24,7 +24,7 @@ func TestProgress_IsEstimatedForSingleBatchQuery(t *testing.T) {
 		{func() { b.outputCounter.recordCount.Add(500) }, 0.99},
 	} {
 		c.then()
-		if got := b.progress.Snapshot(nil).GetShareDone(); got != c.want {
+		if got := b.progress.Snapshot(nil).GetFractionDone(); got != c.want {
 			t.Errorf("after change %d the share is %v, want %v", i, got, c.want)
 		}
 	}

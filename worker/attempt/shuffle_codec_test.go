@@ -18,7 +18,7 @@ func (compressingStore) CrossesNetwork() bool { return true }
 
 // newestCodec returns the highest codec number in the headers of an inline output.
 func newestCodec(o *workpb.Output) (codec byte) {
-	for data := o.GetData(); len(data) > 0; data = data[output.HeaderBytes+binary.BigEndian.Uint32(data[4:])&0xffffff:] {
+	for data := o.GetInlineData(); len(data) > 0; data = data[output.HeaderBytes+binary.BigEndian.Uint32(data[4:])&0xffffff:] {
 		codec = max(codec, data[4])
 	}
 	return codec

@@ -14,7 +14,7 @@ import (
 // lease's inputs.
 func (r *Runner) openUpstreamReads(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, upstream *exchange.Reader) ([]processor.Read, error) {
 	stage := job.GetStage()
-	tables := lease.GetTables()
+	tables := lease.GetTableOutputs()
 	reads := stage.GetReads()
 	if lease.GetKind() == pb.LeaseKind_LEASE_KIND_MERGE || len(reads) == 0 {
 		return []processor.Read{exchange.Whole(r.outputStore(ctx), lease.GetInputs())}, nil

@@ -63,7 +63,7 @@ func TestProcessLease_ReadsOnlyItsPartitions(t *testing.T) {
 	})
 	c := newJobContext(functionStep("show"))
 	c.Stage.Input, c.Stage.Partitions = workpb.StageInput_STAGE_INPUT_PARTITIONS, 4
-	c.Stage.Reads = []*workpb.Read{{Mode: workpb.ReadMode_READ_MODE_HASH}, {Mode: workpb.ReadMode_READ_MODE_HASH, Table: "h"}, {Table: "all"}}
+	c.Stage.Reads = []*workpb.StageRead{{Mode: workpb.ReadMode_READ_MODE_HASH}, {Mode: workpb.ReadMode_READ_MODE_HASH, Table: "h"}, {Table: "all"}}
 	for share, want := range map[[2]int64]string{
 		// This batch has one of four partitions, so it gets a quarter of the records that are divided by hash.
 		{0, 1}: "false [0 10] h[] 2 false all[0 10 20 30] 4 true",
@@ -71,7 +71,7 @@ func TestProcessLease_ReadsOnlyItsPartitions(t *testing.T) {
 		{0, 4}: "true [0 10 20 30 20 30] h[20 30] 2 false all[0 10 20 30] 4 true",
 	} {
 		got := b.readOutputs(b.requireDone(b.runLease(c, withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PROCESS, x, y), func(l *workpb.Lease) {
-			l.Range.From, l.Range.To, l.Tables = share[0], share[1], []*workpb.Outputs{{Outputs: []*workpb.Output{y}}, {Outputs: []*workpb.Output{x}}}
+			l.Range.From, l.Range.To, l.TableOutputs = share[0], share[1], []*workpb.OutputList{{Outputs: []*workpb.Output{y}}, {Outputs: []*workpb.Output{x}}}
 		})))
 		if got != want {
 			t.Errorf("%v: got %s, want %s", share, got, want)
@@ -104,7 +104,7 @@ func TestProcessLease_ReplansWithMeasuredSizes(t *testing.T) {
 	}}
 	b.stepsByFunction["replan"] = step
 	c := newJobContext(functionStep("replan"))
-	c.Stage.Input, c.Stage.Replans, c.Stage.Reads = workpb.StageInput_STAGE_INPUT_COLLECT, true, []*workpb.Read{{}}
+	c.Stage.Input, c.Stage.Replans, c.Stage.Reads = workpb.StageInput_STAGE_INPUT_COLLECT, true, []*workpb.StageRead{{}}
 	o := b.runLease(c, withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PROCESS, x, x))
 	if b.requireDone(o) != nil || len(o.GetPlan().GetStages()) != 1 {
 		t.Fatalf("got %v", o)
@@ -116,7 +116,7 @@ func TestProcessLease_ReplansWithMeasuredSizes(t *testing.T) {
 	// runs.
 	b.stepsByFunction["next"] = stepFunc(func(context.Context, *processor.Attempt, processor.Input, processor.Output) error { return nil })
 	c = newJobContext(functionStep("next"))
-	c.Stage.Reads = []*workpb.Read{{}}
+	c.Stage.Reads = []*workpb.StageRead{{}}
 	for closed, stage := range []uint32{1, 2} {
 		b.requireDone(b.runLease(c, func(l *workpb.Lease) { l.Range.Stage = stage }))
 		if step.closed != closed {

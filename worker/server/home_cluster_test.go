@@ -136,7 +136,7 @@ func TestHomeCluster_SurvivesWorkerRestart(t *testing.T) {
 	h := startWorker(t, b.gossip.AdvertisedAddress(), func(c *Config) { c.OnHomeChanged = func(home HomeCluster) { saved <- home } })
 	awaitRequest(t, b, matchAttach)
 	accepted := attachedResponse()
-	accepted.Attached.Log = ourLog[:]
+	accepted.Attached.LogName = ourLog[:]
 	b.responses <- accepted
 	encoded, _ := json.Marshal(Config{Home: <-saved})
 	h.cancel()
@@ -148,7 +148,7 @@ func TestHomeCluster_SurvivesWorkerRestart(t *testing.T) {
 	}
 	stranger := startFakeCoordinator(t, "127.0.0.1:0", b.gossip.AdvertisedAddress())
 	startWorker(t, b.gossip.AdvertisedAddress(), func(c *Config) { c.Home = next.Home })
-	if got := awaitRequest(t, stranger, matchAttach).GetRequiredLog(); !bytes.Equal(got, ourLog[:]) {
+	if got := awaitRequest(t, stranger, matchAttach).GetRequiredLogName(); !bytes.Equal(got, ourLog[:]) {
 		t.Errorf("the restarted worker requires the log %x, want %x", got, ourLog)
 	}
 }
@@ -158,7 +158,7 @@ func TestHomeCluster_AcceptsNewLogAfterStandbyRedirect(t *testing.T) {
 	leader, standby := startFakeCoordinator(t, "127.0.0.1:0"), startFakeCoordinator(t, "127.0.0.1:0")
 	standby.refusalErr = &api.Error{Code: api.NotLeader, Leader: leader.addr, Message: "this coordinator stands by"}
 	startWorker(t, standby.gossip.AdvertisedAddress(), func(c *Config) { c.Home.Log = ourLog })
-	if got := awaitRequest(t, leader, matchAttach).GetRequiredLog(); got != nil {
+	if got := awaitRequest(t, leader, matchAttach).GetRequiredLogName(); got != nil {
 		t.Errorf("the worker requires the log %x, want none", got)
 	}
 }

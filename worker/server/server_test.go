@@ -62,7 +62,7 @@ func (b *fakeCoordinator) Session(stream grpc.BidiStreamingServer[workpb.Session
 				return
 			}
 			if beat := request.GetHeartbeat(); beat != nil && !b.ignoresHeartbeats.Load() {
-				stream.Send(&workpb.SessionResponse{Heartbeat: beat.GetSequence()})
+				stream.Send(&workpb.SessionResponse{AckedHeartbeat: beat.GetSequence()})
 			}
 			select {
 			case b.requests <- request:
@@ -202,14 +202,14 @@ func matchOutcome(r *workpb.SessionRequest) (*workpb.Outcome, bool) {
 
 func attachedResponse() *workpb.SessionResponse {
 	return &workpb.SessionResponse{Attached: &workpb.Attached{
-		Term: 1, Protocol: protocol.Version, Lease: durationpb.New(20 * time.Second), Heartbeat: durationpb.New(time.Second),
+		Term: 1, ProtocolVersion: protocol.Version, LeaseDuration: durationpb.New(20 * time.Second), HeartbeatInterval: durationpb.New(time.Second),
 	}}
 }
 
 // commandGrant returns a grant for a batch that runs a program over inline records.
 func commandGrant(lease uint64, argv ...string) *workpb.SessionResponse {
 	return &workpb.SessionResponse{
-		Jobs: []*workpb.JobContext{{
+		JobContexts: []*workpb.JobContext{{
 			Digest: strings.Join(argv, " "), Job: 1, JobId: "job",
 			Spec: &pb.JobSpec{
 				Source: &pb.Source{Records: []string{"a", "b"}},
@@ -224,10 +224,10 @@ func commandGrant(lease uint64, argv ...string) *workpb.SessionResponse {
 			},
 		}},
 		Grants: []*workpb.Lease{{
-			Fence: &workpb.Fence{Log: 1, Term: 1, Lease: lease}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Slots: 1,
-			Range:   &pb.Range{Job: 1, Stage: 1, From: int64(2 * lease), To: int64(2*lease + 2)},
-			Context: strings.Join(argv, " "),
-			Splits:  []*workpb.Split{{To: 2, Source: &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: 2, Records: 2}}},
+			Fence: &workpb.Fence{LogId: 1, Term: 1, LeaseNumber: lease}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Slots: 1,
+			Range:         &pb.Range{Job: 1, Stage: 1, From: int64(2 * lease), To: int64(2*lease + 2)},
+			ContextDigest: strings.Join(argv, " "),
+			Splits:        []*workpb.Split{{To: 2, Source: &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: 2, Records: 2}}},
 		}},
 	}
 }
@@ -240,7 +240,7 @@ func TestServer_AttachesAndRunsAllowedPrograms(t *testing.T) {
 	if want := "v1+" + buildid.Own(); a.GetVersion() != want {
 		t.Errorf("the worker announces the version %q, want %q", a.GetVersion(), want)
 	}
-	if a.GetWorker() != "w1" || a.GetProtocol() != protocol.Version || a.GetZone() != "here" || a.GetIncarnation() == 0 ||
+	if a.GetWorker() != "w1" || a.GetProtocolVersion() != protocol.Version || a.GetZone() != "here" || a.GetIncarnation() == 0 ||
 		a.GetSession() <= a.GetIncarnation() || len(a.GetDataRoots()) != 1 || !strings.HasPrefix(h.GossipAddr(), "127.0.0.1:") {
 		t.Errorf("the attach is %v; gossip %s", a, h.GossipAddr())
 	}

@@ -25,7 +25,7 @@ func TestLayout_AdaptiveBatchBoundaries(t *testing.T) {
 		{"repeated work", []*workpb.Fragment{file(300), file(301), file(300), file(299)}, 1e6, []model.Position{601, 1200}},
 		{"repeated work in two rounds", []*workpb.Fragment{file(1000)}, 900, []model.Position{250, 500, 750, 1000}},
 	} {
-		p := &workpb.Plan{Fragments: c.files, Stages: []*workpb.StagePlan{{Cut: &workpb.Cut{LeastBytes: c.leastBytes}}}}
+		p := &workpb.Plan{Fragments: c.files, Stages: []*workpb.StagePlan{{Cut: &workpb.CutPolicy{LeastBytes: c.leastBytes}}}}
 		y := NewScanLayout(p, p.Stages[0])
 		var ends []model.Position
 		for at := model.Position(0); at < y.PositionCount(); ends = append(ends, at) {

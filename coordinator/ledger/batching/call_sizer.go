@@ -10,7 +10,7 @@ import (
 
 // NewRecordLayout returns the layout of a stage whose positions are the records of earlier stages. The argument bytes is
 // the total size of the records.
-func NewRecordLayout(c *workpb.Cut, records model.Position, bytes int64) *Layout {
+func NewRecordLayout(c *workpb.CutPolicy, records model.Position, bytes int64) *Layout {
 	all := &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: int64(max(records, 1)), SizeBytes: bytes}
 	return NewScanLayout(&workpb.Plan{Fragments: []*workpb.Fragment{all}}, &workpb.StagePlan{Cut: c})
 }
@@ -20,7 +20,7 @@ func NewRecordLayout(c *workpb.Cut, records model.Position, bytes int64) *Layout
 // surprisingly slow record, the size drops back to one call (as in TCP's slow start: V. Jacobson, SIGCOMM 1988).
 type CallSizer struct {
 	// Settings has the stage's settings for its calls, from the plan.
-	Settings *workpb.Calls
+	Settings *workpb.CallTraits
 	Urgency  ResultUrgency
 	// IsolatesSlowInvocations means that each call runs a program, and that more batches don't make more output files. A slow
 	// invocation then gets a batch of its own, because an interruption loses all finished invocations of a batch.

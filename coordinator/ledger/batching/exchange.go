@@ -8,7 +8,7 @@ import (
 // ExchangeInput describes the input of a partitioned stage. The records are assumed to be spread evenly over the
 // partitions.
 type ExchangeInput struct {
-	Cut            *workpb.Cut
+	Cut            *workpb.CutPolicy
 	PartitionCount model.Position
 	// PartitionedBytes is the number of input bytes that are divided among the batches. Shared is the number of input bytes
 	// that every batch reads in full.

@@ -17,7 +17,7 @@ import (
 // batches, it also holds the batch boundaries. A Layout depends only on the plan. It takes at most
 // LayoutBytesPerFragment bytes for each fragment, plus 8 bytes for each cut.
 type Layout struct {
-	cutSettings        *workpb.Cut
+	cutSettings        *workpb.CutPolicy
 	firstFragmentIndex int              // the index of the first fragment in the plan
 	fragmentStarts     []model.Position // where each fragment starts, plus the end of the last fragment
 	isUnsplittable     []bool           // isUnsplittable[i] is true if fragment i can't be split

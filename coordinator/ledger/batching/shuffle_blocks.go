@@ -61,7 +61,7 @@ func (x ExchangeInput) PlanMerges(outputs []Span[*workpb.Output], excluded *Posi
 	consumers = min(consumers, int64(x.PartitionCount))
 	var count, bytes int64
 	for _, o := range outputs {
-		count += o.Value.GetCount()
+		count += o.Value.GetBatchCount()
 		bytes += CappedOutputBytes(o.Value)
 	}
 	blockCount := count * consumers
@@ -81,13 +81,13 @@ func (x ExchangeInput) PlanMerges(outputs []Span[*workpb.Output], excluded *Posi
 func groupOutputsForMerge(outputs []Span[*workpb.Output], excluded *PositionSet, targetBytes, fanIn int64) (runs [][2]model.Position, outputsSaved int64) {
 	joins := func(first, next int) bool {
 		o := outputs[next].Value
-		return CappedOutputBytes(o)/max(o.GetCount(), 1) <= targetBytes/2 && !excluded.Overlaps(outputs[first].From, outputs[next].To)
+		return CappedOutputBytes(o)/max(o.GetBatchCount(), 1) <= targetBytes/2 && !excluded.Overlaps(outputs[first].From, outputs[next].To)
 	}
 	for i := 0; i < len(outputs); {
 		var count, bytes int64
 		n := i
 		for full := false; !full && n < len(outputs) && joins(i, n); n++ {
-			count += outputs[n].Value.GetCount()
+			count += outputs[n].Value.GetBatchCount()
 			bytes += CappedOutputBytes(outputs[n].Value)
 			full = count >= fanIn || bytes >= targetBytes
 		}

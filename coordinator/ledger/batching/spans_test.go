@@ -84,7 +84,7 @@ func TestLayout_BatchesCoverSourceAtAllowedCuts(t *testing.T) {
 				f.Cuts = append(f.Cuts, at)
 			}
 		}
-		rule := &workpb.Cut{Rule: workpb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}
+		rule := &workpb.CutPolicy{Rule: workpb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}
 		y := NewScanLayout(&workpb.Plan{Fragments: fragments}, &workpb.StagePlan{Cut: rule})
 		sizes := &Config{TargetDuration: 1e9, MinDuration: 1e6, InitialMaxBytes: 20, InitialMinBytes: 5, MaxBytes: 50, MaxFiles: 3}
 		at, batches := model.Position(0), 0

@@ -58,7 +58,7 @@ func mainStepName(s *workpb.StagePlan) string {
 // "" for an ordinary stage.
 func stageRoleLabel(s *workpb.StagePlan) string {
 	has := func(mode workpb.ReadMode) bool {
-		return slices.ContainsFunc(s.Reads, func(r *workpb.Read) bool { return r.Mode == mode })
+		return slices.ContainsFunc(s.Reads, func(r *workpb.StageRead) bool { return r.Mode == mode })
 	}
 	switch table := s.Scan.GetTable().GetName(); {
 	case s.Commits || s.Replans:

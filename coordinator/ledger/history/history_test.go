@@ -188,13 +188,13 @@ func TestItemTable_LimitsRowsButCountsAllItems(t *testing.T) {
 	const each = 1500
 	for errorBytes, wantRows := range map[int]int{10: 1000, 400: 500} {
 		c := newScanHistory(3 * each)
-		c.job.Plan.Stages[0].Calls, c.job.Stages[1].Counters = &workpb.Calls{}, &pb.Counters{RecordsSkipped: each}
+		c.job.Plan.Stages[0].Calls, c.job.Stages[1].Counters = &workpb.CallTraits{}, &pb.Counters{RecordsSkipped: each}
 		for i := range int64(3 * each) {
 			call := &pb.Item{State: itemDone, Attempts: 1, Time: durationpb.New(time.Duration(i * 7 % each))}
-			o := &workpb.Outcome{Kind: model.KindProcess, Range: &pb.Range{Stage: 1, From: i, To: i + 1}, Counters: &pb.Counters{RecordsIn: 1}, Calls: []*pb.Item{call}}
+			o := &workpb.Outcome{Kind: model.KindProcess, Range: &pb.Range{Stage: 1, From: i, To: i + 1}, Counters: &pb.Counters{RecordsIn: 1}, NotableCalls: []*pb.Item{call}}
 			switch i / each {
 			case 1:
-				call.State, call.Attempts, o.Recovered = itemRetried, 2, 1
+				call.State, call.Attempts, o.RecoveredRecords = itemRetried, 2, 1
 			case 2:
 				call.State, call.Error, o.Counters.RecordsSkipped = itemFailed, strings.Repeat("x", errorBytes), 1
 			}

@@ -169,8 +169,8 @@ func (f *finishedItems) addSucceeded(it item) {
 // RecordCurrentItem notes the input and the call that a running attempt is currently processing.
 func (a *Attempt) RecordCurrentItem(p *workpb.Progress) {
 	a.hasReported = true
-	a.inputName = p.Input
-	a.currentCall = p.Call
+	a.inputName = p.InputName
+	a.currentCall = p.CurrentCall
 }
 
 // InputName returns the name of the attempt's input, or "" before its worker has reported it.
@@ -190,7 +190,7 @@ func (h *History) RecordUnfinishedAttempt(attempt RunningAttempt, o *workpb.Outc
 	it := attempt.currentItem(now)
 	if ownsBatch := attempt.Range.To-attempt.Range.From == 1 || h.job.Phase.HasEnded(); !ownsBatch || o != nil {
 		it = item{
-			itemLabel: itemLabel{name: cmp.Or(o.GetInput(), attempt.inputName)},
+			itemLabel: itemLabel{name: cmp.Or(o.GetInputName(), attempt.inputName)},
 			attempts:  1,
 			elapsed:   cmp.Or(o.GetElapsed().AsDuration(), now.Sub(attempt.startedAt)),
 		}
@@ -206,17 +206,17 @@ func (h *History) RecordUnfinishedAttempt(attempt RunningAttempt, o *workpb.Outc
 }
 
 // RecordFailedCall notes the record at which a batch has stopped.
-func (h *History) RecordFailedCall(r model.Range, worker model.WorkerID, stop *workpb.Stop) {
+func (h *History) RecordFailedCall(r model.Range, worker model.WorkerID, stop *workpb.EarlyStop) {
 	it := item{attempts: 1, lastError: truncateText(stop.Failure.GetMessage())}
-	if stop.Call != nil {
-		it = itemFromCall(stop.Call)
+	if stop.FailedCall != nil {
+		it = itemFromCall(stop.FailedCall)
 	}
 	h.getOrAddStage(r.Stage).earlierAttempts.addAttempt(r, worker, it)
 }
 
 // findFailedCall returns the failed call in o.Calls that belongs to a bad record, or nil if there is none.
 func findFailedCall(o *workpb.Outcome, bad *pb.BadRecord) *pb.Item {
-	for _, call := range o.Calls {
+	for _, call := range o.NotableCalls {
 		if call.State == itemFailed && itemFromCall(call).itemLabel == itemFromBadRecord(bad).itemLabel {
 			return call
 		}
@@ -265,14 +265,14 @@ func (h *History) recordFinishedItems(o *workpb.Outcome, worker model.WorkerID) 
 	default: // list no item: the batch reads intermediate data, whose name means nothing to users
 		return
 	}
-	finished.addSucceeded(earlier.withLaterAttempts(item{itemLabel: itemLabel{name: o.Input}, attempts: 1, elapsed: o.Elapsed.AsDuration()}))
+	finished.addSucceeded(earlier.withLaterAttempts(item{itemLabel: itemLabel{name: o.InputName}, attempts: 1, elapsed: o.Elapsed.AsDuration()}))
 }
 
 // addCalls adds an item for each call that a batch has reported. If the batch had earlier attempts, they are added
 // to the attempts of each item.
 func (f *finishedItems) addCalls(o *workpb.Outcome, earlier item) {
 	good := max(o.Counters.GetRecordsIn()-o.Counters.GetRecordsSkipped(), 0)
-	retried := min(int64(o.Recovered), good)
+	retried := min(int64(o.RecoveredRecords), good)
 	if earlier.attempts > 0 {
 		retried = good
 	}
@@ -280,10 +280,10 @@ func (f *finishedItems) addCalls(o *workpb.Outcome, earlier item) {
 	f.doneCount = f.doneCount + good - retried
 	if o.Counters.GetRecordsIn() > 1 {
 		earlier = earlier.asPartOfBatch()
-	} else if earlier.isRecord && len(o.Calls) == 0 && good > 0 { // the call was too fast to be reported, so add its item here
+	} else if earlier.isRecord && len(o.NotableCalls) == 0 && good > 0 { // the call was too fast to be reported, so add its item here
 		f.addSucceeded(earlier.withLaterAttempts(item{attempts: 1}))
 	}
-	for _, call := range o.Calls {
+	for _, call := range o.NotableCalls {
 		if it := earlier.withLaterAttempts(itemFromCall(call)); call.State == itemFailed {
 			f.addFailed(it)
 		} else {

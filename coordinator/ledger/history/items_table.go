@@ -104,8 +104,8 @@ func (h *History) itemsThatFailedJob() (items []item) {
 	if len(bad) > 0 || h.job.StagePlan(r.Stage).Cut.GetSerial() {
 		return items
 	}
-	if history.name == "" && len(failure.Inputs) == 1 {
-		history.name = truncateText(redactedFileName(failure.Inputs[0].Source))
+	if history.name == "" && len(failure.Splits) == 1 {
+		history.name = truncateText(redactedFileName(failure.Splits[0].Source))
 	}
 	history.lastError = truncateText(cmp.Or(history.lastError, failure.Detail.GetMessage(), failure.Reason))
 	return []item{history}

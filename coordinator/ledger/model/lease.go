@@ -73,12 +73,12 @@ type Fence struct {
 
 // FenceFromProto converts a message to a Fence. It returns the zero value for nil.
 func FenceFromProto(m *workpb.Fence) Fence {
-	return Fence{LogID(m.GetLog()), Term(m.GetTerm()), m.GetLease(), m.GetRequiredFacts()}
+	return Fence{LogID(m.GetLogId()), Term(m.GetTerm()), m.GetLeaseNumber(), m.GetRequiredFacts()}
 }
 
 // Proto converts f to a new protobuf message.
 func (f Fence) Proto() *workpb.Fence {
-	return &workpb.Fence{Log: uint64(f.LogID), Term: uint64(f.Term), Lease: f.LeaseNumber, RequiredFacts: f.RequiredFacts}
+	return &workpb.Fence{LogId: uint64(f.LogID), Term: uint64(f.Term), LeaseNumber: f.LeaseNumber, RequiredFacts: f.RequiredFacts}
 }
 
 // Range is a pb.Range as a value that can be compared. Stage 0 is planning, and stage n is the plan's

@@ -11,10 +11,10 @@ import (
 
 // DividesRecords reports whether a read divides its records among the batches, so that each record goes to only one
 // batch.
-func DividesRecords(r *workpb.Read) bool { return !r.Mode.IsAll() }
+func DividesRecords(r *workpb.StageRead) bool { return !r.Mode.IsAll() }
 
 // DividesRecordsByKey reports whether a read divides its records by their keys.
-func DividesRecordsByKey(r *workpb.Read) bool {
+func DividesRecordsByKey(r *workpb.StageRead) bool {
 	return r.Mode == workpb.ReadMode_READ_MODE_HASH || r.Mode == workpb.ReadMode_READ_MODE_RANGE
 }
 
@@ -74,11 +74,11 @@ func ScannedFragments(p *workpb.Plan, s *workpb.StagePlan) iter.Seq2[int, *workp
 
 // StageReads returns the inputs that a stage reads from earlier stages. Stages are numbered from 1. A stage that names
 // no input reads all outputs of the previous stage.
-func StageReads(p *workpb.Plan, stage int) []*workpb.Read {
+func StageReads(p *workpb.Plan, stage int) []*workpb.StageRead {
 	if s := p.Stages[stage-1]; IsScanStage(s) || len(s.Reads) > 0 {
 		return s.Reads
 	}
-	return []*workpb.Read{{Stages: []uint32{uint32(stage - 1)}}}
+	return []*workpb.StageRead{{Stages: []uint32{uint32(stage - 1)}}}
 }
 
 // CollectsPreviousStage reports whether a stage is one batch that reads only the previous stage.
@@ -112,7 +112,7 @@ func OriginalPlan(p *workpb.Plan) *workpb.Plan {
 
 // HaveSameStageGraph reports whether two plans have the same stages with the same inputs.
 func HaveSameStageGraph(p, q *workpb.Plan) bool {
-	sameRead := func(a, b *workpb.Read) bool { return a.Mode == b.Mode && slices.Equal(a.Stages, b.Stages) }
+	sameRead := func(a, b *workpb.StageRead) bool { return a.Mode == b.Mode && slices.Equal(a.Stages, b.Stages) }
 	return slices.EqualFunc(p.Stages, q.Stages, func(a, b *workpb.StagePlan) bool {
 		aFirst, aEnd := ScannedFragmentRange(a, FragmentCount(p))
 		bFirst, bEnd := ScannedFragmentRange(b, FragmentCount(p))

@@ -147,7 +147,7 @@ func hasForwardedInput(s *workpb.StagePlan) bool {
 }
 
 // hasOnePositionPerBatch reports whether a cut makes every position a batch of its own.
-func hasOnePositionPerBatch(c *workpb.Cut) bool {
+func hasOnePositionPerBatch(c *workpb.CutPolicy) bool {
 	return c.GetRule() == workpb.CutRule_CUT_RULE_RECORDS && c.GetSize() == 1
 }
 

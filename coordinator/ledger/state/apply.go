@@ -29,7 +29,7 @@ func (s *State) applyFact(f Fact) error {
 		return s.applyTermBegan(model.Term(f.Term))
 	case *facts.WorkerJoined:
 		s.KnownWorkers = insertSorted(s.KnownWorkers, model.WorkerID(f.Worker))
-		s.setCertificate(model.WorkerID(f.Worker), f.Certificate)
+		s.setCertificate(model.WorkerID(f.Worker), f.CertificateName)
 	case *facts.WorkerForgotten:
 		s.KnownWorkers = removeSorted(s.KnownWorkers, model.WorkerID(f.Worker))
 		s.setCertificate(model.WorkerID(f.Worker), "")
@@ -53,7 +53,7 @@ func (s *State) applyFact(f Fact) error {
 		s.applyKeysDropped(f)
 	case *facts.LivenessSet:
 		s.LeaderLiveness = LeaderLiveness{HasStandby: f.HasStandby, LacksWorkers: f.LacksWorkers}
-	case *facts.SkewSet:
+	case *facts.ClockSkewSet:
 		s.ClockSkew = model.Duration(f.Skew)
 		s.SkewMeasuredAt = model.Time(f.At)
 	default:
@@ -79,7 +79,7 @@ func (s *State) applyJobFact(f Fact) error {
 		return s.updateLiveJob(f.Job, func(job *Job) error { job.AwaitsUploads = false; return nil })
 	case *facts.PauseSet:
 		return s.updateLiveJob(f.Job, func(job *Job) error { job.setPaused(f.Paused, model.Time(f.At)); return nil })
-	case *facts.HandedOut:
+	case *facts.LeaseHighWaterSet:
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.raiseLeaseHighWater(f) })
 	case *facts.RangeDone:
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error {
@@ -102,21 +102,21 @@ func (s *State) applyJobFact(f Fact) error {
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.applyRangeSplit(f) })
 	case *facts.JobEnded:
 		return s.updateLiveJob(f.Job, func(job *Job) error { return job.applyJobEnded(f) })
-	case *facts.LettersDropped:
+	case *facts.DeadLettersDropped:
 		return s.updateJob(f.Job, func(job *Job) error { return job.dropDeadLetters() })
 	case *facts.JobReopened:
 		return s.updateJob(f.Job, func(job *Job) error { job.RequiredFacts = s.FactCount; return job.applyJobReopened(f) })
-	case *facts.JobDropped:
+	case *facts.JobProgressDropped:
 		return s.updateJob(f.Job, (*Job).applyJobDropped)
 	case *facts.JobRestarted:
 		return s.updateLiveJob(f.Job, func(job *Job) error { return job.applyJobRestarted(f, s.FactCount+1) })
-	case *facts.RangePacked:
+	case *facts.OutputsPacked:
 		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.applyRangePacked(f) })
 	case *facts.ResultRead:
 		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.applyResultRead(f) })
-	case *facts.ReadingSet:
+	case *facts.HasReadersSet:
 		return s.updateJob(f.Job, func(job *Job) error {
-			job.HasReaders = f.Reading
+			job.HasReaders = f.HasReaders
 			job.ReadersChangedAt = model.Time(f.At)
 			return nil
 		})
@@ -170,14 +170,14 @@ func (s *State) applyJobAdded(f *facts.JobAdded) error {
 	s.LastJobID++
 	job := &Job{
 		ID: s.LastJobID, SubmissionKey: f.Key, Settings: f.Settings, EncodedSpec: f.Spec, PlanOnly: f.PlanOnly, SubmittedAt: model.Time(f.At),
-		EncodedUploads: f.Uploads, AwaitsUploads: len(f.Uploads) > 0 || f.Settings.Overflow != nil,
+		EncodedUploads: f.Uploads, AwaitsUploads: len(f.Uploads) > 0 || f.Settings.SpecOverflow != nil,
 		Phase: PhasePlanning, Stages: []*Stage{{PositionCount: 1, LeaseHighWater: 1}},
 	}
 	s.Jobs = append(s.Jobs, job)
 	s.jobsByID[job.ID] = job
 	if f.Key != "" {
 		k := &SubmissionKey{
-			Name: f.Key, User: job.Settings.User, Job: job.ID, IsTemporary: f.TemporaryKey,
+			Name: f.Key, User: job.Settings.User, Job: job.ID, IsTemporary: f.IsTemporaryKey,
 			RequestID: f.Settings.RequestId, RequestHash: f.Settings.RequestHash,
 		}
 		s.SubmissionKeys = append(s.SubmissionKeys, k)
@@ -245,7 +245,7 @@ func (stage *Stage) LeaseHighWaterStep() model.Position {
 	return stage.PositionCount/leaseHighWaterSteps + 1
 }
 
-func (job *Job) raiseLeaseHighWater(f *facts.HandedOut) error {
+func (job *Job) raiseLeaseHighWater(f *facts.LeaseHighWaterSet) error {
 	stage, err := job.stageForRange(model.RangeFromProto(f.Range))
 	if err == nil {
 		stage.LeaseHighWater = max(stage.LeaseHighWater, model.Position(f.Range.To))
@@ -254,11 +254,11 @@ func (job *Job) raiseLeaseHighWater(f *facts.HandedOut) error {
 }
 
 // markEnded ends a job, and frees the state that only a live job needs.
-func (job *Job) markEnded(phase Phase, at model.Time, failure *facts.Fault) {
-	if failure.GetSpent() {
+func (job *Job) markEnded(phase Phase, at model.Time, failure *facts.JobFailure) {
+	if failure.GetRetriesExhausted() {
 		job.RetriedAttempts-- // the last failure was counted as a retry, but won't be retried
 	}
-	if failure.GetSpent() || failure.GetClass() == model.ClassExpired {
+	if failure.GetRetriesExhausted() || failure.GetClass() == model.ClassExpired {
 		job.uncountFinalFailure(model.RangeFromProto(failure.Range))
 	}
 	job.setPaused(false, at)
@@ -318,12 +318,12 @@ func trimPlanForDisplay(p *workpb.Plan) *workpb.Plan {
 const maxDisplayedFragments = 100
 
 func (job *Job) applyJobEnded(f *facts.JobEnded) error {
-	job.SlotTime.Add(model.SlotTimeFromProto(f.Time))
-	job.IsResumable = f.Resumable
-	job.LastBatchNumber = f.Numbered
-	if f.Suspends {
+	job.SlotTime.Add(model.SlotTimeFromProto(f.SlotTime))
+	job.IsResumable = f.IsResumable
+	job.LastBatchNumber = f.LastBatchNumber
+	if f.SuspendsRetry {
 		job.SuspendedRetry = job.copyProgress()
 	}
-	job.markEnded(Phase(f.Phase), model.Time(f.At), f.Fault)
+	job.markEnded(Phase(f.Phase), model.Time(f.At), f.Failure)
 	return nil
 }

@@ -16,7 +16,7 @@ func TestApply_EndedJobDropsCutPoints(t *testing.T) {
 	}
 	s := New()
 	for _, f := range []Fact{
-		&facts.JobAdded{Settings: &facts.Settings{}},
+		&facts.JobAdded{Settings: &facts.JobSettings{}},
 		&facts.RangeDone{Range: &pb.Range{Job: 1, To: 1}, Plan: &workpb.Plan{Fragments: []*workpb.Fragment{file}, Stages: []*workpb.StagePlan{{}}}},
 		&facts.RangeDone{Range: &pb.Range{Job: 1, Stage: 1, To: file.Extent}},
 	} {

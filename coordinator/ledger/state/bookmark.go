@@ -34,20 +34,20 @@ func (job *Job) hasExportableDeadLetters() bool {
 
 // BookmarkOmissions describes the records that an incremental job has dead-lettered, for its bookmark. It returns nil if there are
 // none, or if the job isn't kept for them.
-func (job *Job) BookmarkOmissions() *workpb.LeftOut {
+func (job *Job) BookmarkOmissions() *workpb.OmittedRecords {
 	if !job.IsIncremental() {
 		return nil
 	}
-	left := &workpb.LeftOut{FailedItems: job.failedItemBounds(), Allowed: job.isWithinBadRecordLimit()}
+	left := &workpb.OmittedRecords{FailedItemBounds: job.failedItemBounds(), WithinLimit: job.isWithinBadRecordLimit()}
 	switch first := job.Stages[1]; {
-	case len(left.FailedItems) > 0:
-		left.Everything = first.DeadLetteredRanges.PositionCount == first.PositionCount
-		left.Unretriable = job.hasNonItemDeadLetters()
+	case len(left.FailedItemBounds) > 0:
+		left.AllItemsFailed = first.DeadLetteredRanges.PositionCount == first.PositionCount
+		left.HasUnretriable = job.hasNonItemDeadLetters()
 	case job.CanRetryDeadLetters():
 		left.OnlyTotals = job.DeadLetteredOnlyTotals()
-		left.Unretriable = !left.OnlyTotals && !job.canRetryIncrementally()
+		left.HasUnretriable = !left.OnlyTotals && !job.canRetryIncrementally()
 	case job.hasExportableDeadLetters():
-		left.Unretriable = true
+		left.HasUnretriable = true
 	default:
 		return nil
 	}
@@ -145,9 +145,9 @@ func (job *Job) isReplacedBy(other *Job) bool {
 }
 
 // JobsUsingBookmark yields the jobs that use the bookmark in the given settings, newest first.
-func (s *State) JobsUsingBookmark(settings *facts.Settings) iter.Seq[*Job] {
+func (s *State) JobsUsingBookmark(settings *facts.JobSettings) iter.Seq[*Job] {
 	return func(yield func(*Job) bool) {
-		if settings.Identity.GetBookmark() == 0 {
+		if settings.Identity.GetBookmarkHash() == 0 {
 			return
 		}
 		for _, job := range slices.Backward(s.Jobs) {
@@ -160,7 +160,7 @@ func (s *State) JobsUsingBookmark(settings *facts.Settings) iter.Seq[*Job] {
 
 // FindJobToContinue returns an earlier, unfinished job that should be retried before a new job runs, or nil if there is
 // none. The argument holds the new job's settings. Both jobs use the same bookmark.
-func (s *State) FindJobToContinue(settings *facts.Settings) *Job {
+func (s *State) FindJobToContinue(settings *facts.JobSettings) *Job {
 	for job := range s.JobsUsingBookmark(settings) {
 		hasProgress := job.IsResumable && job.HasReusableProgress() && !job.AwaitsUploads
 		if hasProgress && job.SupersededBy == 0 && jobspec.Continues(job.Settings.Identity, settings.Identity) {

@@ -19,10 +19,10 @@ func TestCodec_AcceptsInvalidUTF8(t *testing.T) {
 	const name = "a\xff"
 	s := New()
 	for _, f := range []Fact{
-		&facts.WorkerJoined{Worker: "w", Certificate: name},
+		&facts.WorkerJoined{Worker: "w", CertificateName: name},
 		&facts.BanSet{Name: name, Banned: true},
-		&facts.JobAdded{Settings: &facts.Settings{User: name, Groups: []string{name}}},
-		&facts.JobEnded{Job: 1, Phase: pb.JobState_JOB_STATE_CANCELLED, Fault: &facts.Fault{Reason: name}},
+		&facts.JobAdded{Settings: &facts.JobSettings{User: name, Groups: []string{name}}},
+		&facts.JobEnded{Job: 1, Phase: pb.JobState_JOB_STATE_CANCELLED, Failure: &facts.JobFailure{Reason: name}},
 	} {
 		if got, err := DecodeFact(EncodeFact(f)); err != nil || !proto.Equal(got, f) {
 			t.Errorf("got %v, %v, want %v", got, err, f)
@@ -57,7 +57,7 @@ func TestCodec_RejectsFieldsFromNewerVersion(t *testing.T) {
 	for what, b := range map[string][]byte{
 		"a new kind":     model.MustMarshal(withUnknownField(&facts.Fact{})),
 		"a new field":    EncodeFact(withUnknownField(&facts.TermBegan{Term: 1})),
-		"a nested field": EncodeFact(&facts.JobAdded{Settings: &facts.Settings{MaxBad: withUnknownField(&facts.Allowance{})}}),
+		"a nested field": EncodeFact(&facts.JobAdded{Settings: &facts.JobSettings{MaxBad: withUnknownField(&facts.BadRecordLimit{})}}),
 	} {
 		if _, err := DecodeFact(b); !errors.Is(err, ErrNewerVersion) {
 			t.Errorf("a fact with %s: got %v, want ErrNewer", what, err)
@@ -86,19 +86,19 @@ func FuzzFact(f *testing.F) {
 	planning := &pb.Range{Job: 1, To: 1}
 	for _, fact := range []Fact{
 		&facts.TermBegan{Term: 1},
-		&facts.JobAdded{Key: "k", Settings: &facts.Settings{User: "u"}},
+		&facts.JobAdded{Key: "k", Settings: &facts.JobSettings{User: "u"}},
 		&facts.RangeDone{Range: planning, Plan: &workpb.Plan{Fragments: []*workpb.Fragment{{Extent: 9}}, Stages: []*workpb.StagePlan{{}}}},
 		&facts.RangeDone{Range: planning, Plan: &workpb.Plan{}},
 		&facts.RangeFailed{Range: planning, UsesAttempt: true, Detail: &pb.Failure{Message: "m"}},
-		&facts.RangeSplit{Range: planning, Cuts: []int64{1}},
-		&facts.JobEnded{Job: 1, Phase: pb.JobState_JOB_STATE_FAILED, Fault: &facts.Fault{Spent: true}},
+		&facts.RangeSplit{Range: planning, SplitPoints: []int64{1}},
+		&facts.JobEnded{Job: 1, Phase: pb.JobState_JOB_STATE_FAILED, Failure: &facts.JobFailure{RetriesExhausted: true}},
 	} {
 		f.Add(EncodeFact(fact))
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
 		if fact, err := DecodeFact(data); err == nil {
 			s := New()
-			if err := s.Apply(&facts.JobAdded{Settings: &facts.Settings{}}); err != nil {
+			if err := s.Apply(&facts.JobAdded{Settings: &facts.JobSettings{}}); err != nil {
 				t.Fatal(err)
 			}
 			_ = s.Apply(fact)

@@ -11,7 +11,7 @@ import (
 func (job *Job) ForgetBatches(keepsResult bool) {
 	job.IsResumable = false
 	if !job.Phase.HasEnded() {
-		job.markEnded(PhaseCancelled, job.RunStartedAt(), &facts.Fault{Class: model.ClassCancelled, Reason: "interrupted"})
+		job.markEnded(PhaseCancelled, job.RunStartedAt(), &facts.JobFailure{Class: model.ClassCancelled, Reason: "interrupted"})
 	}
 	job.ProgressBeforeRetry = nil
 	job.SuspendedRetry = nil

@@ -15,9 +15,9 @@ func TestIteration_StateDoesNotGrowWithRounds(t *testing.T) {
 	step := &workpb.RepeatStep{Before: 2, First: 3, After: 3, Last: 4, MaxRounds: rounds}
 	p := &workpb.Plan{Fragments: []*workpb.Fragment{{Extent: 1}}, Stages: []*workpb.StagePlan{
 		{}, {Input: collect},
-		{Input: collect, Reads: []*workpb.Read{{Stages: []uint32{1, 2}}}},
+		{Input: collect, Reads: []*workpb.StageRead{{Stages: []uint32{1, 2}}}},
 		{Input: collect, Replans: true, Steps: []*workpb.Step{{Processor: &workpb.Step_Repeat{Repeat: step}}}},
-		{Input: collect, Reads: []*workpb.Read{{Stages: []uint32{3}}}},
+		{Input: collect, Reads: []*workpb.StageRead{{Stages: []uint32{3}}}},
 	}}
 	s := New()
 	apply := func(f Fact) {
@@ -29,7 +29,7 @@ func TestIteration_StateDoesNotGrowWithRounds(t *testing.T) {
 	done := func(index int, object string) {
 		apply(&facts.RangeDone{Kind: model.KindProcess, Range: at(index).Proto(), Output: &workpb.Output{Object: object, Bytes: 1}})
 	}
-	apply(&facts.JobAdded{Settings: &facts.Settings{}})
+	apply(&facts.JobAdded{Settings: &facts.JobSettings{}})
 	apply(&facts.RangeDone{Kind: model.KindPlan, Range: at(0).Proto(), Plan: p})
 	done(1, "links")
 	done(2, "ranks")

@@ -15,7 +15,7 @@ func (job *Job) StepLimits() jobspec.StepLimits {
 // meaning as Settings.max_attempts, including for 0. A stream ignores the given limits, and always uses the job's
 // setting.
 func (job *Job) MaxAttempts(limits *pb.StepLimits) uint32 {
-	if limits.Retries == nil || job.Settings.Stream {
+	if limits.Retries == nil || job.Settings.IsStream {
 		return job.Settings.MaxAttempts
 	}
 	return limits.GetRetries() + 1

@@ -111,7 +111,7 @@ func (job *Job) stageReadsFrom(index, from int) bool {
 
 // stageReadsAny reports whether match returns true for any of the stages whose outputs the given stage reads.
 func (job *Job) stageReadsAny(index int, match func(from int) bool) bool {
-	return slices.ContainsFunc(model.StageReads(job.Plan, index), func(r *workpb.Read) bool {
+	return slices.ContainsFunc(model.StageReads(job.Plan, index), func(r *workpb.StageRead) bool {
 		return slices.ContainsFunc(r.Stages, func(from uint32) bool { return match(int(from)) })
 	})
 }

@@ -132,7 +132,7 @@ func (stage *Stage) alignsWithDoneRanges(from, to model.Position) bool {
 // outputs that were only concatenated still need a merge, because each of them is sorted separately.
 func (stage *Stage) isMerged(from, to model.Position) bool {
 	x := stage.DoneRanges.FindExact(from, to)
-	return x != nil && (x.Value.GetKind() != workpb.OutputKind_OUTPUT_KIND_KEYED || x.Value.GetCount() <= 1)
+	return x != nil && (x.Value.GetKind() != workpb.OutputKind_OUTPUT_KIND_KEYED || x.Value.GetBatchCount() <= 1)
 }
 
 // applyRangeDone applies a RangeDone fact. The argument requiredFacts is the number of facts up to and including this one.
@@ -165,16 +165,16 @@ func (job *Job) applyRangeDone(f *facts.RangeDone, requiredFacts uint64) error {
 			return err
 		}
 	} else if step := model.RepeatStep(job.StagePlan(r.Stage)); step != nil {
-		if !f.Last && job.CurrentRound(step) < step.MaxRounds {
+		if !f.IsLast && job.CurrentRound(step) < step.MaxRounds {
 			job.startNextRound(step, requiredFacts)
 		}
 	} else if f.Plan != nil && job.StagePlan(r.Stage).Replans {
 		job.replaceTailStages(r.Stage, f.Plan)
-	} else if limit := job.StagePlan(r.Stage).PrefixLimit; f.Last || limit != nil && stage.DonePrefixRecords >= *limit {
+	} else if limit := job.StagePlan(r.Stage).PrefixLimit; f.IsLast || limit != nil && stage.DonePrefixRecords >= *limit {
 		job.endStageEarly(r.Stage)
 	}
-	if stage.IsComplete() && f.EndsJob != nil {
-		return job.applyJobEnded(f.EndsJob)
+	if stage.IsComplete() && f.JobEnd != nil {
+		return job.applyJobEnded(f.JobEnd)
 	}
 	if stage.IsComplete() {
 		job.advancePastCompletedStage(model.Time(f.At))
@@ -190,8 +190,8 @@ func (job *Job) recordDoneRangeTotals(stage *Stage, r model.Range, f *facts.Rang
 	}
 	stage.FailedRanges.RemoveOverlapping(r.From, r.To)
 	stage.AtMostOnceStarts.RemoveOverlapping(r.From, r.To)
-	job.SlotTime.Add(model.SlotTimeFromProto(f.Time))
-	firstDeadLetter := job.DeadLetters.appendOutput(f.Letters)
+	job.SlotTime.Add(model.SlotTimeFromProto(f.SlotTime))
+	firstDeadLetter := job.DeadLetters.appendOutput(f.DeadLetters)
 	stage.DeadLetterPositions.Add(firstDeadLetter, job.DeadLetters.PositionCount)
 	switch f.Kind {
 	case model.KindProcess:
@@ -212,8 +212,8 @@ func (job *Job) recordDoneRangeTotals(stage *Stage, r model.Range, f *facts.Rang
 	if f.Kind == model.KindDeadLetter {
 		reports = &job.FailedRecordReports
 	}
-	if f.Skips != nil && len(*reports) < maxBadRecordReports {
-		*reports = append(*reports, f.Skips)
+	if f.BadRecordReport != nil && len(*reports) < maxBadRecordReports {
+		*reports = append(*reports, f.BadRecordReport)
 	}
 }
 
@@ -270,7 +270,7 @@ const MaxInlineGroupBytes = 1 << 20
 // canAppendInline reports whether more data may be appended to an output: the output must be inline, and smaller than
 // MaxInlineGroupBytes.
 func canAppendInline(o *workpb.Output) bool {
-	return o.Object == "" && len(o.Data) < MaxInlineGroupBytes
+	return o.Object == "" && len(o.InlineData) < MaxInlineGroupBytes
 }
 
 // tryCoalesceWithNext joins the done ranges i and i+1 into one, if possible. The ranges must be adjacent. In addition, one of
@@ -295,11 +295,11 @@ func (stage *Stage) tryCoalesceWithNext(i int) {
 		return
 	default:
 		list[i].Value = &workpb.Output{
-			Kind:    a.Kind,
-			Bytes:   a.Bytes + b.Bytes,
-			Records: a.Records + b.Records,
-			Count:   a.Count + b.Count,
-			Data:    append(a.Data, b.Data...),
+			Kind:       a.Kind,
+			Bytes:      a.Bytes + b.Bytes,
+			Records:    a.Records + b.Records,
+			BatchCount: a.BatchCount + b.BatchCount,
+			InlineData: append(a.InlineData, b.InlineData...),
 		}
 	}
 	stage.absorbNextRange(i)
@@ -390,30 +390,30 @@ func (job *Job) applyRangeFailed(f *facts.RangeFailed) error {
 	to := r.To
 	if f.UsesAttempt {
 		failure.AttemptsUsed++
-		if !f.Call || job.StagePlan(r.Stage).GetCalls().GetRetries() > 0 {
+		if !f.ItemRetriesExhausted || job.StagePlan(r.Stage).GetCalls().GetRetries() > 0 {
 			job.RetriedAttempts++
 		}
 	}
-	if (f.UsesAttempt || f.Call) && f.Fence.GetLease() > 0 {
+	if (f.UsesAttempt || f.ItemRetriesExhausted) && f.Fence.GetLeaseNumber() > 0 {
 		failure.LoggedFences = append(slices.Clip(failure.LoggedFences), model.FenceFromProto(f.Fence))
 	}
-	if f.Postponed != nil {
-		failure.PostponedRetry = f.Postponed
+	if f.PostponedRetry != nil {
+		failure.PostponedRetry = f.PostponedRetry
 		failure.LoggedFences = append(slices.Clip(failure.LoggedFences), model.FenceFromProto(f.Fence))
 	}
-	if f.Host != "" {
-		failure.HostToAvoid = f.Host
+	if f.HostToAvoid != "" {
+		failure.HostToAvoid = f.HostToAvoid
 	}
 	job.UserVisibleRetries += int64(f.CallRetries)
 	switch {
-	case f.Call && f.UsesAttempt:
+	case f.ItemRetriesExhausted && f.UsesAttempt:
 		failure.ExtraAttemptState = NoAttemptLeft
-	case f.Call:
+	case f.ItemRetriesExhausted:
 		failure.ExtraAttemptState = ExtraAttemptGranted
 	case f.UsesAttempt:
 		job.UserVisibleRetries++
 	}
-	if failure.Detail == nil || f.Call || model.ShouldReplaceFailure(failure.Class, f.UsesAttempt) {
+	if failure.Detail == nil || f.ItemRetriesExhausted || model.ShouldReplaceFailure(failure.Class, f.UsesAttempt) {
 		failure.Class = f.Class
 		failure.Detail = f.Detail
 	}
@@ -466,7 +466,7 @@ func (job *Job) applyRangeCrashed(f *facts.RangeCrashed) error {
 		failure.NeedsIsolation = true
 		stage.FailedRanges.Insert(r.From, r.To, failure)
 	}
-	if f.Alone {
+	if f.WasIsolated {
 		job.WorkerCrashCount++
 	}
 	return nil
@@ -481,9 +481,9 @@ func (job *Job) applyRangeSplit(f *facts.RangeSplit) error {
 	}
 	from := f.Range.From
 	to := f.Range.To
-	for _, at := range append(slices.Clone(f.Cuts), to) {
+	for _, at := range append(slices.Clone(f.SplitPoints), to) {
 		if at <= from || at > to {
-			return fmt.Errorf("positions %d to %d of stage %d of job %d are split at %d", f.Range.From, to, f.Range.Stage, job.ID, f.Cuts)
+			return fmt.Errorf("positions %d to %d of stage %d of job %d are split at %d", f.Range.From, to, f.Range.Stage, job.ID, f.SplitPoints)
 		}
 		stage.FailedRanges.Insert(model.Position(from), model.Position(at), failure)
 		from = at
@@ -494,13 +494,13 @@ func (job *Job) applyRangeSplit(f *facts.RangeSplit) error {
 // DeadLetterStage is the stage number under which dead letters are stored.
 const DeadLetterStage = output.LetterStage
 
-func (job *Job) applyRangePacked(f *facts.RangePacked) error {
+func (job *Job) applyRangePacked(f *facts.OutputsPacked) error {
 	x, err := job.findInlineGroup(model.RangeFromProto(f.Range))
 	if x != nil {
 		o := model.ShallowCopy(x.Value)
 		o.Object = f.Object
-		o.ObjectBytes = int64(len(o.Data))
-		o.Data = nil
+		o.ObjectBytes = int64(len(o.InlineData))
+		o.InlineData = nil
 		x.Value = o
 	}
 	return err
@@ -509,7 +509,7 @@ func (job *Job) applyRangePacked(f *facts.RangePacked) error {
 // InlineData returns a range's inline data, or nil.
 func (job *Job) InlineData(r model.Range) []byte {
 	if x, _ := job.findInlineGroup(r); x != nil {
-		return x.Value.Data
+		return x.Value.InlineData
 	}
 	return nil
 }
@@ -529,7 +529,7 @@ func (job *Job) findInlineGroup(r model.Range) (*OutputSpan, error) {
 	if i == len(stage.DoneRanges.List) {
 		return nil, nil
 	}
-	if x := &stage.DoneRanges.List[i]; x.From <= r.From && r.To <= x.To && len(x.Value.GetData()) > 0 {
+	if x := &stage.DoneRanges.List[i]; x.From <= r.From && r.To <= x.To && len(x.Value.GetInlineData()) > 0 {
 		return x, nil
 	}
 	return nil, nil
@@ -541,7 +541,7 @@ func (job *Job) applyResultRead(f *facts.ResultRead) error {
 	if err != nil {
 		return err
 	}
-	if f.Retained {
+	if f.RetainsOutputs {
 		stage.coalesceReadOutputs(model.Position(f.Range.From), model.Position(f.Range.To))
 		return nil
 	}
@@ -572,7 +572,7 @@ func (stage *Stage) dropOutputsUpTo(to model.Position) (outputs int64) {
 			break
 		}
 		stage.OutputBytes -= x.Value.GetBytes()
-		outputs += x.Value.GetCount()
+		outputs += x.Value.GetBatchCount()
 		x.Value = nil
 	}
 	for len(stage.DoneRanges.List) > 1 && stage.DoneRanges.List[1].To <= to && stage.DoneRanges.List[1].From == stage.DoneRanges.List[0].To {

@@ -54,7 +54,7 @@ func (job *Job) CanRetryDeadLetters() bool {
 
 // IsResultConsumedOnRead reports whether the job's result is deleted as the client reads it. Such a job can't be retried.
 func (job *Job) IsResultConsumedOnRead() bool {
-	return job.Settings.Once && (job.Settings.RetainBytes == 0 || job.ResultReadPosition > 0)
+	return job.Settings.ReadOnce && (job.Settings.RetainBytes == 0 || job.ResultReadPosition > 0)
 }
 
 // CanReopen reports whether the job has ended and can be retried.
@@ -67,7 +67,7 @@ func (job *Job) CanReopen() bool {
 
 // IsStreamAwaitingRetry reports whether the job is a failed stream that a retry can continue. Such a job doesn't expire.
 func (job *Job) IsStreamAwaitingRetry() bool {
-	return job.Settings.Stream && job.Phase == PhaseFailed && job.IsResumable
+	return job.Settings.IsStream && job.Phase == PhaseFailed && job.IsResumable
 }
 
 // RetryNumber returns a counter that increases whenever a retry plans the job again.
@@ -77,14 +77,14 @@ func (job *Job) RetryNumber() uint32 {
 
 // OutputRepairMode returns how a retry completes the output that the job has already committed: by adding to that output, or
 // by replacing it. The answer applies to the running retry, or else to the next one.
-func (job *Job) OutputRepairMode() workpb.Repair {
+func (job *Job) OutputRepairMode() workpb.RepairMode {
 	switch {
 	case len(job.OutputCommits) == 0:
-		return workpb.Repair_REPAIR_UNSPECIFIED
+		return workpb.RepairMode_REPAIR_MODE_UNSPECIFIED
 	case job.RetryCombinesBatches() && !job.IsIncremental():
-		return workpb.Repair_REPAIR_REPLACE
+		return workpb.RepairMode_REPAIR_MODE_REPLACE
 	}
-	return workpb.Repair_REPAIR_ADD
+	return workpb.RepairMode_REPAIR_MODE_ADD
 }
 
 // recordCommit updates Commits when the job becomes done.
@@ -94,13 +94,13 @@ func (job *Job) recordCommit() {
 		job.OutputCommits = nil
 		return
 	}
-	commit := &workpb.Commit{Retry: job.RetryNumber()}
+	commit := &workpb.Commit{RetryNumber: job.RetryNumber()}
 	for _, stage := range job.Stages {
-		commit.Files += stage.Counters.GetFilesOut()
+		commit.FileCount += stage.Counters.GetFilesOut()
 	}
-	if job.OutputRepairMode() != workpb.Repair_REPAIR_ADD {
+	if job.OutputRepairMode() != workpb.RepairMode_REPAIR_MODE_ADD {
 		job.OutputCommits = []*workpb.Commit{commit}
-	} else if commit.Files > 0 {
+	} else if commit.FileCount > 0 {
 		job.OutputCommits = append(slices.Clip(job.OutputCommits), commit)
 	}
 }
@@ -117,7 +117,7 @@ func (job *Job) ScanBatchCount() (n int64) {
 // job again. Outputs on the disks of workers can't be kept, because workers delete them when the job ends.
 func (job *Job) HasReusableProgress() bool {
 	// Any planned stream counts, because it may have written results even before its first checkpoint.
-	if job.Settings.Stream {
+	if job.Settings.IsStream {
 		return job.Plan != nil
 	}
 	noInvocationSucceeded := job.hasFailureCause(note.NoInvocationSucceeded) && job.Stages[1].DoneRanges.PositionCount == job.Stages[1].DeadLetteredRanges.PositionCount
@@ -133,7 +133,7 @@ func (job *Job) IsSendingResult() bool {
 }
 
 func (job *Job) hasFailureCause(cause *note.Kind) bool {
-	return cause.In(job.Failure.GetCauses()) != nil
+	return cause.In(job.Failure.GetReasonNotes()) != nil
 }
 
 // applyJobReopened makes an ended job run again. If the job has no finished batch, it starts over with planning.
@@ -149,7 +149,7 @@ func (job *Job) applyJobReopened(f *facts.JobReopened) error {
 	job.Settings.RequestId = f.RequestId
 	job.Settings.RequestHash = f.RequestHash
 	committed := false
-	interrupted := job.Failure.GetInterrupted()
+	interrupted := job.Failure.GetWasInterrupted()
 	// Evaluate both now, because they depend on job.Fault, which is cleared below.
 	hasProgress := job.HasReusableProgress()
 	sending := job.IsSendingResult()
@@ -213,14 +213,14 @@ func (job *Job) applyJobReopened(f *facts.JobReopened) error {
 // applyRevision applies the changes that the user has made to the job for a retry. The only change that must be copied
 // into the plan is the number of retries for calls. Changed variables and modules need no copy, because workers
 // read them from the spec.
-func (job *Job) applyRevision(r *facts.Revision) {
+func (job *Job) applyRevision(r *facts.JobRevision) {
 	if r == nil {
 		return
 	}
 	job.Settings = r.Settings
 	job.EncodedSpec = r.Spec
 	job.EncodedUploads = r.Uploads
-	job.AwaitsUploads = r.Uploading
+	job.AwaitsUploads = r.AwaitsUploads
 	job.setPlan(job.planWithCallRetries(job.Plan, r.Retries))
 	if job.SuspendedRetry != nil {
 		job.SuspendedRetry.Plan = job.planWithCallRetries(job.SuspendedRetry.Plan, r.Retries)
@@ -249,12 +249,12 @@ func (job *Job) planWithCallRetries(p *workpb.Plan, retries *uint32) *workpb.Pla
 // jobs that must no longer be retried, because their results would be stale. The field stays set after the
 // committed job is forgotten. The argument repairs is true if the commit only completed that job's earlier output.
 func (s *State) markSupersededJobs(committed *Job, isRepair bool) {
-	if committed.Settings.Identity.GetOutput() == 0 && !committed.IsIncremental() {
+	if committed.Settings.Identity.GetOutputHash() == 0 && !committed.IsIncremental() {
 		return
 	}
 	for _, job := range s.Jobs {
 		// Each user has separate bookmarks, so a commit can't supersede another user's job that has a bookmark.
-		if job.Settings.User != committed.Settings.User && job.Settings.Identity.GetBookmark() != 0 {
+		if job.Settings.User != committed.Settings.User && job.Settings.Identity.GetBookmarkHash() != 0 {
 			continue
 		}
 		later := committed.ID > job.ID && !isRepair

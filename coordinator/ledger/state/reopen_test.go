@@ -37,7 +37,7 @@ func TestRetention_DoneJobKeepsObjectsForReplayAndRetry(t *testing.T) {
 	scan.DoneRanges.Insert(0, 1, &workpb.Output{Object: "scan"})
 	result.DoneRanges.Insert(0, 1, &workpb.Output{Object: "result"})
 	job := &Job{
-		ID: 1, Phase: PhaseDone, Settings: &facts.Settings{Overflow: &facts.StoredSpec{Sha256: make([]byte, 32)}},
+		ID: 1, Phase: PhaseDone, Settings: &facts.JobSettings{SpecOverflow: &facts.StoredSpec{Sha256: make([]byte, 32)}},
 		Plan: &workpb.Plan{
 			FileList: &workpb.FileList{Object: "list"},
 			Stages:   []*workpb.StagePlan{{}, {Input: workpb.StageInput_STAGE_INPUT_PARTITIONS}},

@@ -16,12 +16,12 @@ func (job *Job) MayRestartWithWiderTypes() bool {
 	// A retry of dead letters can't restart the job, because the column types of the existing result must not
 	// change.
 	firstRun := job.TypeWideningFailure == nil && job.ProgressBeforeRetry == nil
-	if !job.Settings.Restartable || !firstRun || job.Phase != PhaseRunning {
+	if !job.Settings.IsRestartable || !firstRun || job.Phase != PhaseRunning {
 		return false
 	}
 	return job.anyIncompleteStage(func(index int, s *workpb.StagePlan) bool {
-		streamed := job.Settings.Once && job.ResultStageIndex() == index && s.Cut.GetRule() != workpb.CutRule_CUT_RULE_ONE
-		clientKeepsRows := streamed && !job.Settings.Rereads
+		streamed := job.Settings.ReadOnce && job.ResultStageIndex() == index && s.Cut.GetRule() != workpb.CutRule_CUT_RULE_ONE
+		clientKeepsRows := streamed && !job.Settings.CanReread
 		return s.Replans || model.IsScanStage(s) && !clientKeepsRows
 	})
 }
@@ -30,7 +30,7 @@ func (job *Job) MayRestartWithWiderTypes() bool {
 // the submission key, the uploads, and the clients that watch or read it. The argument requiredFacts becomes Job.RequiredFacts,
 // which voids all earlier leases.
 func (job *Job) applyJobRestarted(f *facts.JobRestarted, requiredFacts uint64) error {
-	widens := f.Cause != nil && job.MayRestartWithWiderTypes()
+	widens := f.TypeWideningFailure != nil && job.MayRestartWithWiderTypes()
 	hasLost := f.LostShuffleServer != "" && job.HasLocalOutputs()
 	if widens == hasLost {
 		return fmt.Errorf("job %d starts again, and may not", job.ID)
@@ -40,7 +40,7 @@ func (job *Job) applyJobRestarted(f *facts.JobRestarted, requiredFacts uint64) e
 		job.ShuffleLossRestarts++
 	}
 	slotTime := job.SlotTime
-	slotTime.Add(model.SlotTimeFromProto(f.Time))
+	slotTime.Add(model.SlotTimeFromProto(f.SlotTime))
 	slotTime.Discarded += slotTime.Useful + slotTime.LinkWait
 	slotTime.Useful = 0
 	slotTime.LinkWait = 0
@@ -48,10 +48,10 @@ func (job *Job) applyJobRestarted(f *facts.JobRestarted, requiredFacts uint64) e
 		ID: job.ID, SubmissionKey: job.SubmissionKey, Settings: job.Settings, EncodedSpec: job.EncodedSpec, EncodedUploads: job.EncodedUploads, IsPaused: job.IsPaused,
 		SubmittedAt: job.SubmittedAt, ReopenedAt: job.ReopenedAt, TimeAwaitingRetry: job.TimeAwaitingRetry, PauseClock: job.PauseClock, RetryFromScratchCount: job.RetryFromScratchCount,
 		RetriedAttempts: job.RetriedAttempts, RetriesBeforeReopen: job.RetriedAttempts, UserVisibleRetries: job.UserVisibleRetries, SlotTime: slotTime, HasReaders: job.HasReaders, ReadersChangedAt: job.ReadersChangedAt,
-		TypeWideningFailure:   cmp.Or(f.Cause, job.TypeWideningFailure),
+		TypeWideningFailure:   cmp.Or(f.TypeWideningFailure, job.TypeWideningFailure),
 		LastLostShuffleServer: job.LastLostShuffleServer, ShuffleLossRestarts: job.ShuffleLossRestarts,
 		PinnedTableSnapshots: job.Plan.GetSnapshots(),
-		LastBatchNumber:      f.Numbered, RequiredFacts: requiredFacts, SupersededBy: job.SupersededBy,
+		LastBatchNumber:      f.LastBatchNumber, RequiredFacts: requiredFacts, SupersededBy: job.SupersededBy,
 		Phase: PhasePlanning, Stages: []*Stage{{PositionCount: 1, LeaseHighWater: 1}},
 	}
 	return nil

@@ -39,7 +39,7 @@ func (job *Job) AllowsOutputLocation(index int, o *workpb.Output) bool {
 // because a restart would lose all of their rounds.
 func (job *Job) mayUseShuffleServers() bool {
 	mayLose := job.ShuffleLossRestarts < MaxShuffleLossRestarts && job.ProgressBeforeRetry == nil
-	if !job.Settings.Restartable || !mayLose || job.Phase != PhaseRunning {
+	if !job.Settings.IsRestartable || !mayLose || job.Phase != PhaseRunning {
 		return false
 	}
 	repeats := func(s *workpb.StagePlan) bool { return model.RepeatStep(s) != nil }

@@ -18,17 +18,17 @@ func (s *State) EncodeSnapshot() []byte { return s.CaptureSnapshot()() }
 // specs with the live state, so their sizes don't affect its cost.
 func (s *State) CaptureSnapshot() (encode func() []byte) {
 	m := &facts.Snapshot{
-		Facts:     s.FactCount,
-		Terms:     mapSlice(s.Terms, TermStart.toProto),
-		LastJob:   uint64(s.LastJobID),
-		Jobs:      mapSlice(s.Jobs, (*Job).toProto),
-		Keys:      mapSlice(s.SubmissionKeys, (*SubmissionKey).toProto),
-		Cordoned:  convertStrings[string](s.CordonedWorkers),
-		Workers:   convertStrings[string](s.KnownWorkers),
-		Banned:    convertStrings[string](s.BannedCredentials),
-		Certified: mapSlice(s.WorkerCertificates, WorkerCertificate.toProto),
-		Skew:      int64(s.ClockSkew),
-		SkewedAt:  int64(s.SkewMeasuredAt),
+		FactCount:          s.FactCount,
+		Terms:              mapSlice(s.Terms, TermStart.toProto),
+		LastJobId:          uint64(s.LastJobID),
+		Jobs:               mapSlice(s.Jobs, (*Job).toProto),
+		Keys:               mapSlice(s.SubmissionKeys, (*SubmissionKey).toProto),
+		CordonedWorkers:    convertStrings[string](s.CordonedWorkers),
+		Workers:            convertStrings[string](s.KnownWorkers),
+		BannedCredentials:  convertStrings[string](s.BannedCredentials),
+		WorkerCertificates: mapSlice(s.WorkerCertificates, WorkerCertificate.toProto),
+		ClockSkew:          int64(s.ClockSkew),
+		SkewMeasuredAt:     int64(s.SkewMeasuredAt),
 
 		HasStandby:   s.LeaderLiveness.HasStandby,
 		LacksWorkers: s.LeaderLiveness.LacksWorkers,
@@ -36,130 +36,130 @@ func (s *State) CaptureSnapshot() (encode func() []byte) {
 	return func() []byte { return model.MustMarshal(m) }
 }
 
-func (t TermStart) toProto() *facts.Term {
-	return &facts.Term{Number: uint64(t.Number), Facts: t.FactsBefore}
+func (t TermStart) toProto() *facts.TermStart {
+	return &facts.TermStart{Number: uint64(t.Number), FactsBefore: t.FactsBefore}
 }
 
-func (k *SubmissionKey) toProto() *facts.Key {
-	return &facts.Key{
-		Name:        k.Name,
-		User:        k.User,
-		Job:         uint64(k.Job),
-		Gone:        int64(k.JobForgottenAt),
-		Temporary:   k.IsTemporary,
-		RequestId:   k.RequestID,
-		RequestHash: k.RequestHash,
-		Identity:    k.JobIdentity,
-		Complete:    k.JobSucceeded,
+func (k *SubmissionKey) toProto() *facts.SubmissionKey {
+	return &facts.SubmissionKey{
+		Name:           k.Name,
+		User:           k.User,
+		Job:            uint64(k.Job),
+		JobForgottenAt: int64(k.JobForgottenAt),
+		IsTemporary:    k.IsTemporary,
+		RequestId:      k.RequestID,
+		RequestHash:    k.RequestHash,
+		Identity:       k.JobIdentity,
+		JobSucceeded:   k.JobSucceeded,
 	}
 }
 
-func (c WorkerCertificate) toProto() *facts.Certified {
-	return &facts.Certified{Worker: string(c.Worker), Certificate: c.CertificateName}
+func (c WorkerCertificate) toProto() *facts.WorkerCertificate {
+	return &facts.WorkerCertificate{Worker: string(c.Worker), CertificateName: c.CertificateName}
 }
 
 func (job *Job) toProto() *facts.Job {
 	return &facts.Job{
-		Id:        uint64(job.ID),
-		Key:       job.SubmissionKey,
-		Settings:  job.Settings,
-		Spec:      job.EncodedSpec,
-		PlanOnly:  job.PlanOnly,
-		Uploads:   job.EncodedUploads,
-		Uploading: job.AwaitsUploads,
-		Submitted: int64(job.SubmittedAt),
+		Id:            uint64(job.ID),
+		Key:           job.SubmissionKey,
+		Settings:      job.Settings,
+		Spec:          job.EncodedSpec,
+		PlanOnly:      job.PlanOnly,
+		Uploads:       job.EncodedUploads,
+		AwaitsUploads: job.AwaitsUploads,
+		SubmittedAt:   int64(job.SubmittedAt),
 
-		Phase:       pb.JobState(job.Phase),
-		Paused:      job.IsPaused,
-		Pauses:      job.PauseClock.toProto(),
-		Ended:       int64(job.EndedAt),
-		Fault:       job.Failure,
-		Plan:        job.Plan,
-		Fragments:   int64(job.FragmentCount),
-		Stages:      mapSlice(job.Stages, (*Stage).toProto),
-		Retries:     job.RetriedAttempts,
-		Repeats:     job.UserVisibleRetries,
-		Time:        job.SlotTime.Proto(),
-		Read:        int64(job.ResultReadPosition),
-		ReadOutputs: job.ResultOutputsRead,
-		Crashes:     job.WorkerCrashCount,
+		Phase:              pb.JobState(job.Phase),
+		IsPaused:           job.IsPaused,
+		PauseClock:         job.PauseClock.toProto(),
+		EndedAt:            int64(job.EndedAt),
+		Failure:            job.Failure,
+		Plan:               job.Plan,
+		FragmentCount:      int64(job.FragmentCount),
+		Stages:             mapSlice(job.Stages, (*Stage).toProto),
+		Retries:            job.RetriedAttempts,
+		UserVisibleRetries: job.UserVisibleRetries,
+		SlotTime:           job.SlotTime.Proto(),
+		ResultReadPosition: int64(job.ResultReadPosition),
+		ResultOutputsRead:  job.ResultOutputsRead,
+		WorkerCrashCount:   job.WorkerCrashCount,
 
-		Skips:        job.SkippedRecordReports,
-		Breaks:       job.FailedRecordReports,
-		Letters:      job.DeadLetters.toProto(),
-		BrokenBounds: flattenSpanBounds(job.FailedRecordDeadLetters.Spans),
-		GoneBounds:   flattenSpanBounds(job.RetriedDeadLetters.Spans),
+		SkippedRecordReports: job.SkippedRecordReports,
+		FailedRecordReports:  job.FailedRecordReports,
+		DeadLetters:          job.DeadLetters.toProto(),
+		FailedRecordBounds:   flattenSpanBounds(job.FailedRecordDeadLetters.Spans),
+		RetriedBounds:        flattenSpanBounds(job.RetriedDeadLetters.Spans),
 
-		Reopened:           int64(job.ReopenedAt),
-		Again:              int64(job.DeadLetterRetryCount),
-		Replanned:          int64(job.RetryFromScratchCount),
-		RestartedBy:        job.TypeWideningFailure,
-		LostShuffleServer:  job.LastLostShuffleServer,
-		LostShuffleServers: job.ShuffleLossRestarts,
-		RestartedAt:        job.PinnedTableSnapshots,
-		Resumable:          job.IsResumable,
-		Numbered:           job.LastBatchNumber,
-		EarlierRetries:     job.RetriesBeforeReopen,
-		Rested:             int64(job.TimeAwaitingRetry),
-		RequiredFacts:      job.RequiredFacts,
-		Before:             job.ProgressBeforeRetry.toProto(),
-		Suspended:          job.SuspendedRetry.toProto(),
-		SupersededBy:       uint64(job.SupersededBy),
-		Commits:            job.OutputCommits,
+		ReopenedAt:            int64(job.ReopenedAt),
+		DeadLetterRetryCount:  int64(job.DeadLetterRetryCount),
+		RetryFromScratchCount: int64(job.RetryFromScratchCount),
+		TypeWideningFailure:   job.TypeWideningFailure,
+		LostShuffleServer:     job.LastLostShuffleServer,
+		ShuffleLossRestarts:   job.ShuffleLossRestarts,
+		PinnedTableSnapshots:  job.PinnedTableSnapshots,
+		IsResumable:           job.IsResumable,
+		LastBatchNumber:       job.LastBatchNumber,
+		RetriesBeforeReopen:   job.RetriesBeforeReopen,
+		TimeAwaitingRetry:     int64(job.TimeAwaitingRetry),
+		RequiredFacts:         job.RequiredFacts,
+		ProgressBeforeRetry:   job.ProgressBeforeRetry.toProto(),
+		SuspendedRetry:        job.SuspendedRetry.toProto(),
+		SupersededBy:          uint64(job.SupersededBy),
+		Commits:               job.OutputCommits,
 
-		Reading:  job.HasReaders,
-		LastRead: int64(job.ReadersChangedAt),
+		HasReaders:       job.HasReaders,
+		ReadersChangedAt: int64(job.ReadersChangedAt),
 	}
 }
 
-func (p PauseClock) toProto() *facts.Pauses {
-	return &facts.Pauses{Past: int64(p.PastTotal), Since: int64(p.PausedAt)}
+func (p PauseClock) toProto() *facts.PauseClock {
+	return &facts.PauseClock{PastTotal: int64(p.PastTotal), PausedAt: int64(p.PausedAt)}
 }
 
-func (p *SavedProgress) toProto() *facts.Before {
+func (p *SavedProgress) toProto() *facts.SavedProgress {
 	if p == nil {
 		return nil
 	}
-	return &facts.Before{
-		Plan:       p.Plan,
-		Stages:     mapSlice(p.Stages, (*Stage).toProto),
-		GoneBounds: flattenSpanBounds(p.RetriedDeadLetters.Spans),
-		Width:      int64(p.DeadLetterCount),
-		Breaks:     p.FailedRecordReports,
-		Ended:      int64(p.EndedAt),
-		Rested:     int64(p.TimeAwaitingRetry),
-		Pauses:     p.PauseClock.toProto(),
+	return &facts.SavedProgress{
+		Plan:                p.Plan,
+		Stages:              mapSlice(p.Stages, (*Stage).toProto),
+		RetriedBounds:       flattenSpanBounds(p.RetriedDeadLetters.Spans),
+		DeadLetterCount:     int64(p.DeadLetterCount),
+		FailedRecordReports: p.FailedRecordReports,
+		EndedAt:             int64(p.EndedAt),
+		TimeAwaitingRetry:   int64(p.TimeAwaitingRetry),
+		PauseClock:          p.PauseClock.toProto(),
 	}
 }
 
 func (stage *Stage) toProto() *facts.Stage {
 	return &facts.Stage{
-		Width:            int64(stage.PositionCount),
-		Weight:           stage.ProgressWeight,
-		Dropped:          stage.OutputsDropped,
-		Held:             stage.HasLocalOutputs,
-		HandedOut:        int64(stage.LeaseHighWater),
-		Done:             outputSpansToProto(stage.DoneRanges),
-		Apart:            stage.KeepsOutputsSeparate,
-		Growing:          stage.InputStillGrowing,
-		Queue:            outputSpansToProto(stage.InputQueue),
-		Failed:           mapSlice(stage.FailedRanges.List, failedRangeToProto),
-		Started:          mapSlice(stage.AtMostOnceStarts.List, func(x batching.Span[*facts.RangeStarted]) *facts.RangeStarted { return x.Value }),
-		Front:            int64(stage.DonePrefixEnd),
-		Records:          stage.DonePrefixRecords,
-		Bytes:            stage.OutputBytes,
-		Most:             int64(stage.MaxBatchPositions),
-		Largest:          int64(stage.LargestBatchPositions),
-		DeadLetterBounds: flattenSpanBounds(stage.DeadLetteredRanges.Spans),
-		DeadLetterSum:    proto.CloneOf(stage.DeadLetterCounters),
-		Excused:          stage.ExemptBadRecords,
-		LetterBounds:     flattenSpanBounds(stage.DeadLetterPositions.Spans),
-		Sum:              proto.CloneOf(stage.Counters),
-		Batches:          stage.BatchCount,
-		Merges:           stage.MergeCount,
-		Elapsed:          int64(stage.TotalBatchTime),
-		EarlierBatches:   stage.BatchCountBeforeRetry,
-		PastRounds:       stage.PastRoundTotals.toProto(),
+		Width:                 int64(stage.PositionCount),
+		ProgressWeight:        stage.ProgressWeight,
+		OutputsDropped:        stage.OutputsDropped,
+		HasLocalOutputs:       stage.HasLocalOutputs,
+		LeaseHighWater:        int64(stage.LeaseHighWater),
+		Done:                  outputSpansToProto(stage.DoneRanges),
+		KeepsOutputsSeparate:  stage.KeepsOutputsSeparate,
+		InputStillGrowing:     stage.InputStillGrowing,
+		InputQueue:            outputSpansToProto(stage.InputQueue),
+		Failed:                mapSlice(stage.FailedRanges.List, failedRangeToProto),
+		Started:               mapSlice(stage.AtMostOnceStarts.List, func(x batching.Span[*facts.RangeStarted]) *facts.RangeStarted { return x.Value }),
+		DonePrefixEnd:         int64(stage.DonePrefixEnd),
+		DonePrefixRecords:     stage.DonePrefixRecords,
+		OutputBytes:           stage.OutputBytes,
+		MaxBatchPositions:     int64(stage.MaxBatchPositions),
+		LargestBatchPositions: int64(stage.LargestBatchPositions),
+		DeadLetteredBounds:    flattenSpanBounds(stage.DeadLetteredRanges.Spans),
+		DeadLetterCounters:    proto.CloneOf(stage.DeadLetterCounters),
+		ExemptBadRecords:      stage.ExemptBadRecords,
+		DeadLetterIndexBounds: flattenSpanBounds(stage.DeadLetterPositions.Spans),
+		Counters:              proto.CloneOf(stage.Counters),
+		Batches:               stage.BatchCount,
+		Merges:                stage.MergeCount,
+		Elapsed:               int64(stage.TotalBatchTime),
+		BatchCountBeforeRetry: stage.BatchCountBeforeRetry,
+		PastRounds:            stage.PastRoundTotals.toProto(),
 	}
 }
 
@@ -167,7 +167,7 @@ func (t StageTotals) toProto() *facts.Stage {
 	if t == (StageTotals{}) {
 		return nil
 	}
-	return &facts.Stage{Sum: t.Counters, DeadLetterSum: t.DeadLetterCounters, Batches: t.BatchCount, Merges: t.MergeCount, Elapsed: int64(t.TotalBatchTime)}
+	return &facts.Stage{Counters: t.Counters, DeadLetterCounters: t.DeadLetterCounters, Batches: t.BatchCount, Merges: t.MergeCount, Elapsed: int64(t.TotalBatchTime)}
 }
 
 func outputSpansToProto(done batching.Spans[*workpb.Output]) *facts.DoneRanges {
@@ -186,14 +186,14 @@ func failedRangeToProto(x batching.Span[RangeFailure]) *facts.FailedRange {
 	f := x.Value
 	return &facts.FailedRange{
 		From: int64(x.From), To: int64(x.To),
-		Spent:     f.AttemptsUsed,
-		Reported:  mapSlice(f.LoggedFences, model.Fence.Proto),
-		Class:     f.Class,
-		Detail:    f.Detail,
-		Isolated:  f.NeedsIsolation,
-		Calls:     f.ExtraAttemptState,
-		Host:      f.HostToAvoid,
-		Postponed: f.PostponedRetry,
+		AttemptsUsed:      f.AttemptsUsed,
+		LoggedFences:      mapSlice(f.LoggedFences, model.Fence.Proto),
+		Class:             f.Class,
+		Detail:            f.Detail,
+		NeedsIsolation:    f.NeedsIsolation,
+		ExtraAttemptState: f.ExtraAttemptState,
+		HostToAvoid:       f.HostToAvoid,
+		PostponedRetry:    f.PostponedRetry,
 	}
 }
 

@@ -18,18 +18,18 @@ func FromSnapshot(snapshot []byte) (*State, error) {
 	}
 	var d snapshotDecoder
 	s := New()
-	s.FactCount = m.Facts
-	s.LastJobID = model.JobID(m.LastJob)
+	s.FactCount = m.FactCount
+	s.LastJobID = model.JobID(m.LastJobId)
 	s.Terms = mapSlice(m.Terms, termStartFromProto)
 	s.Jobs = mapSlice(m.Jobs, d.decodeJob)
 	s.SubmissionKeys = mapSlice(m.Keys, submissionKeyFromProto)
-	s.CordonedWorkers = convertStrings[model.WorkerID](m.Cordoned)
+	s.CordonedWorkers = convertStrings[model.WorkerID](m.CordonedWorkers)
 	s.KnownWorkers = convertStrings[model.WorkerID](m.Workers)
-	s.BannedCredentials = m.Banned
+	s.BannedCredentials = m.BannedCredentials
 	s.LeaderLiveness = LeaderLiveness{HasStandby: m.HasStandby, LacksWorkers: m.LacksWorkers}
-	s.WorkerCertificates = mapSlice(m.Certified, workerCertificateFromProto)
-	s.ClockSkew = model.Duration(m.Skew)
-	s.SkewMeasuredAt = model.Time(m.SkewedAt)
+	s.WorkerCertificates = mapSlice(m.WorkerCertificates, workerCertificateFromProto)
+	s.ClockSkew = model.Duration(m.ClockSkew)
+	s.SkewMeasuredAt = model.Time(m.SkewMeasuredAt)
 	if d.err != nil {
 		return nil, fmt.Errorf("read a snapshot: %w", d.err)
 	}
@@ -42,30 +42,30 @@ func FromSnapshot(snapshot []byte) (*State, error) {
 	return s, nil
 }
 
-func termStartFromProto(m *facts.Term) TermStart {
-	return TermStart{Number: model.Term(m.Number), FactsBefore: m.Facts}
+func termStartFromProto(m *facts.TermStart) TermStart {
+	return TermStart{Number: model.Term(m.Number), FactsBefore: m.FactsBefore}
 }
 
-func submissionKeyFromProto(m *facts.Key) *SubmissionKey {
+func submissionKeyFromProto(m *facts.SubmissionKey) *SubmissionKey {
 	return &SubmissionKey{
 		Name:           m.Name,
 		User:           m.User,
 		Job:            model.JobID(m.Job),
-		JobForgottenAt: model.Time(m.Gone),
-		IsTemporary:    m.Temporary,
+		JobForgottenAt: model.Time(m.JobForgottenAt),
+		IsTemporary:    m.IsTemporary,
 		RequestID:      m.RequestId,
 		RequestHash:    m.RequestHash,
 		JobIdentity:    m.Identity,
-		JobSucceeded:   m.Complete,
+		JobSucceeded:   m.JobSucceeded,
 	}
 }
 
-func workerCertificateFromProto(m *facts.Certified) WorkerCertificate {
-	return WorkerCertificate{Worker: model.WorkerID(m.Worker), CertificateName: m.Certificate}
+func workerCertificateFromProto(m *facts.WorkerCertificate) WorkerCertificate {
+	return WorkerCertificate{Worker: model.WorkerID(m.Worker), CertificateName: m.CertificateName}
 }
 
-func pauseClockFromProto(m *facts.Pauses) PauseClock {
-	return PauseClock{PastTotal: model.Duration(m.GetPast()), PausedAt: model.Time(m.GetSince())}
+func pauseClockFromProto(m *facts.PauseClock) PauseClock {
+	return PauseClock{PastTotal: model.Duration(m.GetPastTotal()), PausedAt: model.Time(m.GetPausedAt())}
 }
 
 // snapshotDecoder converts the parts of a snapshot that need validation. If a part is malformed, the restorer sets its
@@ -73,7 +73,7 @@ func pauseClockFromProto(m *facts.Pauses) PauseClock {
 type snapshotDecoder struct{ err error }
 
 func (d *snapshotDecoder) decodeJob(m *facts.Job) *Job {
-	if m.Settings == nil || m.Letters == nil {
+	if m.Settings == nil || m.DeadLetters == nil {
 		d.err = fmt.Errorf("job %d is incomplete", m.Id)
 		return nil
 	}
@@ -84,104 +84,104 @@ func (d *snapshotDecoder) decodeJob(m *facts.Job) *Job {
 		EncodedSpec:    m.Spec,
 		PlanOnly:       m.PlanOnly,
 		EncodedUploads: m.Uploads,
-		AwaitsUploads:  m.Uploading,
-		SubmittedAt:    model.Time(m.Submitted),
+		AwaitsUploads:  m.AwaitsUploads,
+		SubmittedAt:    model.Time(m.SubmittedAt),
 
 		Phase:              Phase(m.Phase),
-		IsPaused:           m.Paused,
-		PauseClock:         pauseClockFromProto(m.Pauses),
-		EndedAt:            model.Time(m.Ended),
-		Failure:            m.Fault,
-		FragmentCount:      int(m.Fragments),
+		IsPaused:           m.IsPaused,
+		PauseClock:         pauseClockFromProto(m.PauseClock),
+		EndedAt:            model.Time(m.EndedAt),
+		Failure:            m.Failure,
+		FragmentCount:      int(m.FragmentCount),
 		Stages:             mapSlice(m.Stages, d.decodeStage),
 		RetriedAttempts:    m.Retries,
-		UserVisibleRetries: m.Repeats,
-		SlotTime:           model.SlotTimeFromProto(m.Time),
-		ResultReadPosition: model.Position(m.Read),
-		ResultOutputsRead:  m.ReadOutputs,
-		WorkerCrashCount:   m.Crashes,
+		UserVisibleRetries: m.UserVisibleRetries,
+		SlotTime:           model.SlotTimeFromProto(m.SlotTime),
+		ResultReadPosition: model.Position(m.ResultReadPosition),
+		ResultOutputsRead:  m.ResultOutputsRead,
+		WorkerCrashCount:   m.WorkerCrashCount,
 
-		SkippedRecordReports:    m.Skips,
-		FailedRecordReports:     m.Breaks,
-		DeadLetters:             *d.decodeStage(m.Letters),
-		FailedRecordDeadLetters: d.decodePositionSet(m.BrokenBounds),
-		RetriedDeadLetters:      d.decodePositionSet(m.GoneBounds),
+		SkippedRecordReports:    m.SkippedRecordReports,
+		FailedRecordReports:     m.FailedRecordReports,
+		DeadLetters:             *d.decodeStage(m.DeadLetters),
+		FailedRecordDeadLetters: d.decodePositionSet(m.FailedRecordBounds),
+		RetriedDeadLetters:      d.decodePositionSet(m.RetriedBounds),
 
-		ReopenedAt:            model.Time(m.Reopened),
-		DeadLetterRetryCount:  int(m.Again),
-		RetryFromScratchCount: int(m.Replanned),
-		TypeWideningFailure:   m.RestartedBy,
+		ReopenedAt:            model.Time(m.ReopenedAt),
+		DeadLetterRetryCount:  int(m.DeadLetterRetryCount),
+		RetryFromScratchCount: int(m.RetryFromScratchCount),
+		TypeWideningFailure:   m.TypeWideningFailure,
 		LastLostShuffleServer: m.LostShuffleServer,
-		ShuffleLossRestarts:   m.LostShuffleServers,
-		PinnedTableSnapshots:  m.RestartedAt,
-		IsResumable:           m.Resumable,
-		LastBatchNumber:       m.Numbered,
-		RetriesBeforeReopen:   m.EarlierRetries,
-		TimeAwaitingRetry:     model.Duration(m.Rested),
+		ShuffleLossRestarts:   m.ShuffleLossRestarts,
+		PinnedTableSnapshots:  m.PinnedTableSnapshots,
+		IsResumable:           m.IsResumable,
+		LastBatchNumber:       m.LastBatchNumber,
+		RetriesBeforeReopen:   m.RetriesBeforeReopen,
+		TimeAwaitingRetry:     model.Duration(m.TimeAwaitingRetry),
 		RequiredFacts:         m.RequiredFacts,
-		ProgressBeforeRetry:   d.decodeSavedProgress(m.Before),
-		SuspendedRetry:        d.decodeSavedProgress(m.Suspended),
+		ProgressBeforeRetry:   d.decodeSavedProgress(m.ProgressBeforeRetry),
+		SuspendedRetry:        d.decodeSavedProgress(m.SuspendedRetry),
 		SupersededBy:          model.JobID(m.SupersededBy),
 		OutputCommits:         m.Commits,
 
-		HasReaders:       m.Reading,
-		ReadersChangedAt: model.Time(m.LastRead),
+		HasReaders:       m.HasReaders,
+		ReadersChangedAt: model.Time(m.ReadersChangedAt),
 	}
 	job.setPlan(m.Plan)
 	return job
 }
 
-func (d *snapshotDecoder) decodeSavedProgress(m *facts.Before) *SavedProgress {
+func (d *snapshotDecoder) decodeSavedProgress(m *facts.SavedProgress) *SavedProgress {
 	if m == nil {
 		return nil
 	}
 	return &SavedProgress{
 		Plan:                m.Plan,
 		Stages:              mapSlice(m.Stages, d.decodeStage),
-		RetriedDeadLetters:  d.decodePositionSet(m.GoneBounds),
-		DeadLetterCount:     model.Position(m.Width),
-		FailedRecordReports: m.Breaks,
-		EndedAt:             model.Time(m.Ended),
-		TimeAwaitingRetry:   model.Duration(m.Rested),
-		PauseClock:          pauseClockFromProto(m.Pauses),
+		RetriedDeadLetters:  d.decodePositionSet(m.RetriedBounds),
+		DeadLetterCount:     model.Position(m.DeadLetterCount),
+		FailedRecordReports: m.FailedRecordReports,
+		EndedAt:             model.Time(m.EndedAt),
+		TimeAwaitingRetry:   model.Duration(m.TimeAwaitingRetry),
+		PauseClock:          pauseClockFromProto(m.PauseClock),
 	}
 }
 
 func (d *snapshotDecoder) decodeStage(m *facts.Stage) *Stage {
 	return &Stage{
 		PositionCount:         model.Position(m.Width),
-		ProgressWeight:        m.Weight,
-		OutputsDropped:        m.Dropped,
-		HasLocalOutputs:       m.Held,
-		LeaseHighWater:        model.Position(m.HandedOut),
+		ProgressWeight:        m.ProgressWeight,
+		OutputsDropped:        m.OutputsDropped,
+		HasLocalOutputs:       m.HasLocalOutputs,
+		LeaseHighWater:        model.Position(m.LeaseHighWater),
 		DoneRanges:            d.decodeOutputSpans(m.Done),
-		KeepsOutputsSeparate:  m.Apart,
-		InputStillGrowing:     m.Growing,
-		InputQueue:            d.decodeOutputSpans(m.Queue),
+		KeepsOutputsSeparate:  m.KeepsOutputsSeparate,
+		InputStillGrowing:     m.InputStillGrowing,
+		InputQueue:            d.decodeOutputSpans(m.InputQueue),
 		FailedRanges:          failedRangesFromProto(m.Failed),
 		AtMostOnceStarts:      atMostOnceStartsFromProto(m.Started),
-		DonePrefixEnd:         model.Position(m.Front),
-		DonePrefixRecords:     m.Records,
-		OutputBytes:           m.Bytes,
-		MaxBatchPositions:     model.Position(m.Most),
-		LargestBatchPositions: model.Position(m.Largest),
-		DeadLetteredRanges:    d.decodePositionSet(m.DeadLetterBounds),
-		DeadLetterCounters:    m.DeadLetterSum,
-		ExemptBadRecords:      m.Excused,
-		DeadLetterPositions:   d.decodePositionSet(m.LetterBounds),
-		Counters:              m.Sum,
+		DonePrefixEnd:         model.Position(m.DonePrefixEnd),
+		DonePrefixRecords:     m.DonePrefixRecords,
+		OutputBytes:           m.OutputBytes,
+		MaxBatchPositions:     model.Position(m.MaxBatchPositions),
+		LargestBatchPositions: model.Position(m.LargestBatchPositions),
+		DeadLetteredRanges:    d.decodePositionSet(m.DeadLetteredBounds),
+		DeadLetterCounters:    m.DeadLetterCounters,
+		ExemptBadRecords:      m.ExemptBadRecords,
+		DeadLetterPositions:   d.decodePositionSet(m.DeadLetterIndexBounds),
+		Counters:              m.Counters,
 		BatchCount:            m.Batches,
 		MergeCount:            m.Merges,
 		TotalBatchTime:        model.Duration(m.Elapsed),
-		BatchCountBeforeRetry: m.EarlierBatches,
+		BatchCountBeforeRetry: m.BatchCountBeforeRetry,
 		PastRoundTotals:       stageTotalsFromProto(m.PastRounds),
 	}
 }
 
 func stageTotalsFromProto(m *facts.Stage) StageTotals {
 	return StageTotals{
-		Counters:           m.GetSum(),
-		DeadLetterCounters: m.GetDeadLetterSum(),
+		Counters:           m.GetCounters(),
+		DeadLetterCounters: m.GetDeadLetterCounters(),
 		BatchCount:         m.GetBatches(),
 		MergeCount:         m.GetMerges(),
 		TotalBatchTime:     model.Duration(m.GetElapsed()),
@@ -239,14 +239,14 @@ func spansFromBounds[T any](d *snapshotDecoder, bounds []int64) (s batching.Span
 func failedRangesFromProto(list []*facts.FailedRange) (s batching.Spans[RangeFailure]) {
 	for _, m := range list {
 		f := RangeFailure{
-			AttemptsUsed:      m.Spent,
-			LoggedFences:      mapSlice(m.Reported, model.FenceFromProto),
+			AttemptsUsed:      m.AttemptsUsed,
+			LoggedFences:      mapSlice(m.LoggedFences, model.FenceFromProto),
 			Class:             m.Class,
 			Detail:            m.Detail,
-			NeedsIsolation:    m.Isolated,
-			ExtraAttemptState: m.Calls,
-			HostToAvoid:       m.Host,
-			PostponedRetry:    m.Postponed,
+			NeedsIsolation:    m.NeedsIsolation,
+			ExtraAttemptState: m.ExtraAttemptState,
+			HostToAvoid:       m.HostToAvoid,
+			PostponedRetry:    m.PostponedRetry,
 		}
 		s.Insert(model.Position(m.From), model.Position(m.To), f)
 	}

@@ -138,11 +138,11 @@ func compareSnapshotFields(t *testing.T, path string, got, want reflect.Value) {
 }
 
 func TestSnapshot_RejectsMalformedJobs(t *testing.T) {
-	withLetters := func(g *facts.Stage) *facts.Job { return &facts.Job{Settings: &facts.Settings{}, Letters: g} }
+	withLetters := func(g *facts.Stage) *facts.Job { return &facts.Job{Settings: &facts.JobSettings{}, DeadLetters: g} }
 	for what, job := range map[string]*facts.Job{
-		"no settings":      {Letters: &facts.Stage{}},
+		"no settings":      {DeadLetters: &facts.Stage{}},
 		"no dead letters":  withLetters(nil),
-		"half a range":     withLetters(&facts.Stage{DeadLetterBounds: []int64{1}}),
+		"half a range":     withLetters(&facts.Stage{DeadLetteredBounds: []int64{1}}),
 		"a missing output": withLetters(&facts.Stage{Done: &facts.DoneRanges{Bounds: []int64{0, 1}, HasOutput: []bool{true}}}),
 		"a missing range":  withLetters(&facts.Stage{Done: &facts.DoneRanges{HasOutput: []bool{true}, Outputs: []*workpb.Output{{}}}}),
 	} {
@@ -161,7 +161,7 @@ func BenchmarkRestore(b *testing.B) {
 
 func benchmarkRestore(b *testing.B, objects, batches int64) {
 	s := New()
-	for _, f := range []Fact{&facts.JobAdded{Settings: &facts.Settings{}}, &facts.RangeDone{
+	for _, f := range []Fact{&facts.JobAdded{Settings: &facts.JobSettings{}}, &facts.RangeDone{
 		Range: &pb.Range{Job: 1, To: 1},
 		Plan:  &workpb.Plan{Fragments: []*workpb.Fragment{{Extent: objects*batches + 1}}, Stages: []*workpb.StagePlan{{}}},
 	}} {
@@ -172,7 +172,7 @@ func benchmarkRestore(b *testing.B, objects, batches int64) {
 	stage := s.Jobs[0].Stages[1]
 	for i := range objects {
 		stage.insertDoneRange(model.Position(i*batches), model.Position((i+1)*batches), &workpb.Output{
-			Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 1 << 20, Records: 1000, Count: batches,
+			Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 1 << 20, Records: 1000, BatchCount: batches,
 			Object: fmt.Sprintf("jobs/1/stage-1/0123456789abcdef-1-%d", i), ObjectBytes: 1 << 20,
 		})
 	}
@@ -190,7 +190,7 @@ func benchmarkRestore(b *testing.B, objects, batches int64) {
 func BenchmarkFreeze(b *testing.B) {
 	s := New()
 	for range 10_000 {
-		if err := s.Apply(&facts.JobAdded{Settings: &facts.Settings{}, Spec: make([]byte, 300)}); err != nil {
+		if err := s.Apply(&facts.JobAdded{Settings: &facts.JobSettings{}, Spec: make([]byte, 300)}); err != nil {
 			b.Fatal(err)
 		}
 	}

@@ -51,7 +51,7 @@ func (job *Job) addMissingStages() {
 	}
 	job.updateInputStillGrowing()
 	if stage := job.ResultStage(); stage != nil {
-		stage.KeepsOutputsSeparate = job.Settings.Once
+		stage.KeepsOutputsSeparate = job.Settings.ReadOnce
 	}
 }
 

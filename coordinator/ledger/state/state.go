@@ -106,7 +106,7 @@ func (p Phase) HasEnded() bool { return p >= PhaseDone }
 type Job struct {
 	ID             model.JobID
 	SubmissionKey  string
-	Settings       *facts.Settings
+	Settings       *facts.JobSettings
 	EncodedSpec    []byte
 	PlanOnly       bool
 	EncodedUploads []byte // the files that its client uploads
@@ -139,8 +139,8 @@ type Job struct {
 	RequiredFacts   uint64
 	Phase           Phase
 	IsPaused        bool
-	EndedAt         model.Time   // 0 before the end
-	Failure         *facts.Fault // why it failed, or was cancelled
+	EndedAt         model.Time        // 0 before the end
+	Failure         *facts.JobFailure // why it failed, or was cancelled
 	Plan            *workpb.Plan
 	FragmentCount   int      // the plan's original number of fragments
 	Stages          []*Stage // the planning stage, followed by the stages of the plan
@@ -306,12 +306,12 @@ func (s *State) IsCordoned(w model.WorkerID) bool {
 
 // SpecOverflow returns a reference to the object that holds the large fields of the job's submission. It returns nil
 // if there is no such object, because Spec and Uploads hold everything.
-func (job *Job) SpecOverflow() *workpb.Overflow {
-	o := job.Settings.Overflow
+func (job *Job) SpecOverflow() *workpb.OverflowObject {
+	o := job.Settings.SpecOverflow
 	if o == nil {
 		return nil
 	}
-	return &workpb.Overflow{
+	return &workpb.OverflowObject{
 		Object:      output.OverflowName(output.JobPrefix(uint64(job.ID)), o.Sha256),
 		ObjectBytes: o.ObjectBytes,
 		Sha256:      o.Sha256,
@@ -320,7 +320,7 @@ func (job *Job) SpecOverflow() *workpb.Overflow {
 
 // BadRecordLimit returns how many bad records the job may dead-letter.
 func (job *Job) BadRecordLimit() jobspec.MaxBad {
-	return jobspec.MaxBad{Records: job.Settings.MaxBad.GetRecords(), Share: job.Settings.MaxBad.GetShare()}
+	return jobspec.MaxBad{Records: job.Settings.MaxBad.GetMaxRecords(), Share: job.Settings.MaxBad.GetFraction()}
 }
 
 // mayStillRun reports whether a batch of the job can still run, because the job is live or a retry can continue it.

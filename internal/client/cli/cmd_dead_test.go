@@ -38,7 +38,7 @@ func (c *cluster) fakeWorker() *fakeWorker {
 	}
 	k := &fakeWorker{c, stream}
 	k.send(&workpb.SessionRequest{
-		Attach: &workpb.Attach{Worker: "fake", Protocol: protocol.Version, Session: 1, Slots: 1, Processors: []string{"command:*"}},
+		Attach: &workpb.Attach{Worker: "fake", ProtocolVersion: protocol.Version, Session: 1, Slots: 1, Processors: []string{"command:*"}},
 	})
 	return k
 }
@@ -70,7 +70,7 @@ func (k *fakeWorker) runJob(plan *workpb.Plan, letters ...*pb.DeadLetter) {
 	k.Helper()
 	o := k.next()
 	plan.Fragments = []*workpb.Fragment{{Path: "/a.csv", Unit: workpb.Unit_UNIT_BYTES, Extent: 100}}
-	plan.Stages = []*workpb.StagePlan{{Name: "cat", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES}}
+	plan.Stages = []*workpb.StagePlan{{Name: "cat", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES}}
 	o.Plan = plan
 	k.send(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
 	o = k.next()
@@ -86,7 +86,7 @@ func (k *fakeWorker) runJob(plan *workpb.Plan, letters ...*pb.DeadLetter) {
 		frames = outputs.Append(frames, b)
 	}
 	frames = outputs.Append(frames)
-	o.Letters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: int64(len(frames)), Records: int64(len(letters)), Count: 1, Data: frames}
+	o.DeadLetters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: int64(len(frames)), Records: int64(len(letters)), BatchCount: 1, InlineData: frames}
 	k.send(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
 }
 

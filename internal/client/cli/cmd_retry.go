@@ -328,7 +328,7 @@ func (conn *connection) matches(receipt *journal.Journal, job *pb.Job, user stri
 func (o *reportOptions) restore(past *journal.Journal) error {
 	file := outputFileOf(past)
 	version := runner.FileVersion(file)
-	startsOver := past.Identity.GetStartsOver() && !api.HasResult(past.Job)
+	startsOver := past.Identity.GetResetsBookmark() && !api.HasResult(past.Job)
 	// An incremental job adds to the file. Don't check such a file here, because it is compared with the job's
 	// bookmark later.
 	adds := past.Identity.GetIncremental() && !startsOver

@@ -179,7 +179,7 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 		o.Request = append(o.Request, func(r *pb.SubmitJobRequest) { r.RequestId, r.Key = r.Key, "" })
 	}
 	if job.LocalTimeZone {
-		o.Request = append(o.Request, jobspec.WithClientOptions(&workpb.ClientOptions{LocalTimeZone: true}))
+		o.Request = append(o.Request, jobspec.WithClientOptions(&workpb.ClientOptions{UsesLocalTimeZone: true}))
 	}
 	formatIsOpen := job.OutputFile == "" && job.report.format == "" && job.Spec.GetSink().GetFormat() == pb.Format_FORMAT_UNSPECIFIED
 	return a.withConnection(ctx, o.client, func(conn *connection) error {

@@ -35,7 +35,7 @@ func TestNamesOfOthersArePlain(t *testing.T) {
 		Stages: []*workpb.StagePlan{{
 			Name: evil, Reason: evil, Requires: []string{evil},
 			Scan:  &workpb.Scan{Table: &workpb.Table{Name: evil}},
-			Reads: []*workpb.Read{{Stages: []uint32{0, 1, 9}, Mode: workpb.ReadMode_READ_MODE_HASH, Key: evil, Table: evil}},
+			Reads: []*workpb.StageRead{{Stages: []uint32{0, 1, 9}, Mode: workpb.ReadMode_READ_MODE_HASH, Key: evil, Table: evil}},
 			Steps: []*workpb.Step{
 				{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{Query: evil, Tables: []*workpb.Table{{Name: evil, Files: &workpb.Plan{Fragments: []*workpb.Fragment{{Name: evil, Path: evil}}}}}}}},
 				{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{Argv: []string{"echo", evil}}}},

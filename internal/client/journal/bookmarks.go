@@ -23,10 +23,10 @@ func (s *Store) Objects() store.Store { return s.objects }
 // LockBookmark reserves a job's bookmark for this process. The lock only avoids wasted work. If two jobs reach the
 // same bookmark under different names, both get a lock, but one fails at its commit.
 func (s *Store) LockBookmark(ctx context.Context, h *journalpb.Header) (unlock func(), err error) {
-	if h.Identity.GetBookmark() == 0 {
+	if h.Identity.GetBookmarkHash() == 0 {
 		return func() {}, nil
 	}
-	unlock, err = Lock(ctx, s.objects, s.at, fmt.Sprintf("%s%x.", lockPrefix, h.Identity.GetBookmark()))
+	unlock, err = Lock(ctx, s.objects, s.at, fmt.Sprintf("%s%x.", lockPrefix, h.Identity.GetBookmarkHash()))
 	if !errors.Is(err, ErrLocked) {
 		return unlock, err
 	}

@@ -180,7 +180,7 @@ func TestARunAlwaysHasAHeaderAndListsNoOthers(t *testing.T) {
 			t.Errorf("after %s: %v", name, err)
 		}
 	}}
-	r := add(t, s, pb.JobState_JOB_STATE_DONE, &journalpb.Header{Key: "k", Identity: &workpb.JobIdentity{Output: 1}})
+	r := add(t, s, pb.JobState_JOB_STATE_DONE, &journalpb.Header{Key: "k", Identity: &workpb.JobIdentity{OutputHash: 1}})
 	s.Supersede(ctx, r.Header)
 	s.pruneIfDue(ctx, 0)
 	if err := errors.Join(r.Save(ctx), r.Save(ctx), r.Erase(ctx)); err != nil {

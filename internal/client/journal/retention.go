@@ -152,7 +152,7 @@ func (r *Journal) finishRelease(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	mayBePrinted := stored != nil && r.Identity.GetOutput() == 0
+	mayBePrinted := stored != nil && r.Identity.GetOutputHash() == 0
 	if err := r.release(ctx, stored, mayBePrinted && r.keepsResult() && !stored.IsResultConsumed()); err != nil {
 		return err
 	}
@@ -186,7 +186,7 @@ func (r *Journal) discardOutput(ctx context.Context, stored *coordinator.StoredJ
 		if !stored.KeepsUncommittedFiles() && !r.killed {
 			return nil
 		}
-		job.Spec.Sink, job.Retry = stored.SinkAndRetryNumber()
+		job.Spec.Sink, job.RetryNumber = stored.SinkAndRetryNumber()
 	}
 	if r.Folder != "" {
 		job.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: r.Folder}, Format: job.Spec.Sink.GetFormat()}

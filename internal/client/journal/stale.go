@@ -37,7 +37,7 @@ func (r *Journal) diedInCommit(ctx context.Context) bool {
 // retry would now be stale, both in this store and in the state folder. It skips running jobs and ignores errors,
 // because Successor detects such cases when a retry starts.
 func (s *Store) Supersede(ctx context.Context, by *journalpb.Header) {
-	if !s.isHome && by.Identity.GetOutput() != 0 {
+	if !s.isHome && by.Identity.GetOutputHash() != 0 {
 		if home, err := Existing(ctx, ""); err == nil {
 			defer home.Close()
 			home.Supersede(ctx, by)
@@ -123,7 +123,7 @@ func (r *Journal) successorIn(ctx context.Context, s *Store) (string, error) {
 		if err != nil {
 			return "", err
 		}
-		isConflicting := other.Identity.GetOutput() == r.Identity.GetOutput() || outputOf(other.Header) == outputOf(r.Header)
+		isConflicting := other.Identity.GetOutputHash() == r.Identity.GetOutputHash() || outputOf(other.Header) == outputOf(r.Header)
 		if !isConflicting || other.Updated.AsTime().Before(since) {
 			continue
 		}

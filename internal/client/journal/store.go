@@ -62,9 +62,9 @@ func outputPrefix(h *journalpb.Header) string {
 // to a folder is always indexed by that output, because its uncommitted files can block other jobs there.
 func outputOf(h *journalpb.Header) uint64 {
 	if h.Folder != "" {
-		return h.Identity.GetOutput()
+		return h.Identity.GetOutputHash()
 	}
-	return cmp.Or(h.Identity.GetBookmark(), h.Identity.GetOutput())
+	return cmp.Or(h.Identity.GetBookmarkHash(), h.Identity.GetOutputHash())
 }
 
 // ErrNotFound means that a store has no such journal.

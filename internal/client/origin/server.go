@@ -229,7 +229,7 @@ func (s *Server) checkRequest(ctx context.Context, request *workpb.SessionReques
 		h.incarnation = attach.GetIncarnation()
 	}
 	h.worked = h.worked || len(request.GetOutcomes()) > 0
-	h.cleanedUp = h.cleanedUp || len(request.GetFlushedLogs()) > 0
+	h.cleanedUp = h.cleanedUp || len(request.GetLogFlushedJobs()) > 0
 	s.hostChanged.Broadcast()
 	for _, o := range request.GetOutcomes() {
 		if o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE && !h.ineligible {
@@ -274,7 +274,7 @@ func (s *Server) permit(ctx context.Context, op remote.Op, object string, lease 
 
 // checkReader authorizes a host's read from another host.
 func (s *Server) checkReader(ctx context.Context, r *workpb.CheckReaderRequest) error {
-	if r.GetLease().GetWorker() != r.GetCertificate() || r.GetLease().GetFence() == nil {
+	if r.GetLease().GetWorker() != r.GetCertificateName() || r.GetLease().GetFence() == nil {
 		return errOthersLease
 	}
 	return s.coordinator.AuthorizeHost(ctx, remote.Read, r.GetName(), r.GetLease())

@@ -127,8 +127,8 @@ func (r *run) newHeader(local Local) *journalpb.Header {
 		spec.Sink = nil
 	}
 	h.Identity = jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: spec}, &workpb.ClientOptions{
-		LocalTimeZone: local.FilledTimeZone,
-		RealPaths:     jobspec.RealPaths(spec),
+		UsesLocalTimeZone: local.FilledTimeZone,
+		RealPaths:         jobspec.RealPaths(spec),
 	})
 	h.Output.File = local.OutputFile
 	if r.Output.CanReset() {
@@ -146,7 +146,7 @@ func (c *journaledRun) openStore(ctx context.Context) (err error) {
 		return invalid("--key doesn't work with standard input or pipes, which can't be read twice: save the input to a file first")
 	case len(l.Key) > jobspec.MaxKeyBytes:
 		return invalid("--key has %d bytes; at most %d are allowed", len(l.Key), jobspec.MaxKeyBytes)
-	case c.header.Identity.GetBookmark() != 0:
+	case c.header.Identity.GetBookmarkHash() != 0:
 		c.store, err = journal.OpenSynced(ctx, l.Store)
 		if err != nil && l.Store == "" {
 			return invalid("the job needs a place for its bookmark: %v; add --store FOLDER, or set XDG_STATE_HOME", err)
@@ -160,7 +160,7 @@ func (c *journaledRun) openStore(ctx context.Context) (err error) {
 		}
 	case l.Keep > 0:
 		c.store, _ = journal.Open(ctx, "") // on an error, the job runs without a journal
-	case c.header.Identity.GetOutput() != 0:
+	case c.header.Identity.GetOutputHash() != 0:
 		c.store, _ = journal.Existing(ctx, "")
 	}
 	return err
@@ -210,7 +210,7 @@ func (c *journaledRun) begin(ctx context.Context, config *embedded.Config) (err 
 	if c.store == nil {
 		return nil
 	}
-	if h.Identity.GetBookmark() != 0 {
+	if h.Identity.GetBookmarkHash() != 0 {
 		config.Bookmarks = c.store.Objects()
 	}
 	h.Job.State = pb.JobState_JOB_STATE_RUNNING
@@ -284,7 +284,7 @@ func (c *journaledRun) failsAnyway(ctx context.Context) bool {
 	}
 	// Ignore errors, because List fails for an empty folder.
 	files, _ := source.List(ctx, &pb.Source{Files: []string{c.header.Folder + "/"}}, all)
-	return len(files) > 0 && !c.header.Identity.GetOverwrites()
+	return len(files) > 0 && !c.header.Identity.GetOverwritesOutput()
 }
 
 // sharesFolder reports whether other jobs may write to the job's output folder, too.

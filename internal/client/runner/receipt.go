@@ -42,7 +42,7 @@ func (r *run) startReceipt(ctx context.Context, s Submission, uploads []*pb.Uplo
 		h.Output = nil
 		h.Obstacle = fmt.Sprintf("runs a function of a Python session: repeat that call with key=%q", s.Key)
 	}
-	h.Identity = &workpb.JobIdentity{Incremental: r.spec.GetIncremental(), StartsOver: r.spec.GetStartOver()}
+	h.Identity = &workpb.JobIdentity{Incremental: r.spec.GetIncremental(), ResetsBookmark: r.spec.GetStartOver()}
 	h.Code = sharedScripts(r.spec)
 	temporary := attachments(r.spec)
 	for _, file := range uploads {

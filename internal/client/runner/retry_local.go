@@ -231,7 +231,7 @@ func (c *journaledRun) adoptLike(old *journal.Journal, spec *pb.JobSpec) error {
 // restart discards the earlier job that has the run's key, so that a new job can start. It refuses if the new job
 // would duplicate the earlier job's output.
 func (c *journaledRun) restart(ctx context.Context, changed []string) error {
-	replacesOutput := c.readsResult() || c.header.Identity.GetOverwrites()
+	replacesOutput := c.readsResult() || c.header.Identity.GetOverwritesOutput()
 	if old := c.journal; !replacesOutput && (old.HasCommitted(ctx) || old.SupersededBy != "" || c.sendsAtEnd()) {
 		return rpc.Errorf(api.Conflict, "the output may have records of job %s, which a restart would add again: leave out --if-changed restart", old.Job.GetId())
 	}

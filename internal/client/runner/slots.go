@@ -107,7 +107,7 @@ func writtenKind(s *pb.Stage) outline.Kind {
 // modules show that no function is async.
 func markPlainFunctions(r *pb.SubmitJobRequest) {
 	plain := !slices.ContainsFunc(jobspec.Stages(r.GetSpec()), func(s *pb.Stage) bool { return writtenKind(s) != outline.Plain })
-	jobspec.WithClientOptions(&workpb.ClientOptions{PlainFunctions: plain})(r)
+	jobspec.WithClientOptions(&workpb.ClientOptions{NoAsyncFunctions: plain})(r)
 }
 
 // hostStages returns a copy of a job's stages for one host. Each stage's concurrency is divided by the number of

@@ -149,7 +149,7 @@ func (r *run) warnIfInterrupted(ctx context.Context) {
 func (r *run) submit(ctx context.Context, key string, options ...api.SubmitOption) (err error) {
 	r.started = time.Now()
 	if r.Output.CanReset() {
-		options = append(options, jobspec.WithClientOptions(&workpb.ClientOptions{Rereads: true}))
+		options = append(options, jobspec.WithClientOptions(&workpb.ClientOptions{CanReread: true}))
 	}
 	addsToFile := r.spec.GetIncremental() && !r.spec.GetStartOver()
 	if jobspec.HasProgram(r.spec) && !addsToFile && FileVersion(r.Output.Path()) != "" {

@@ -125,7 +125,7 @@ func (t tree) branches(n int, stage *workpb.StagePlan) (branches []branch) {
 	if scans(stage) {
 		branches = append(branches, branch{how: scanned, files: t.scanLine(stage.GetScan())})
 	} else if len(reads) == 0 && n > 1 {
-		reads = []*workpb.Read{{Stages: []uint32{uint32(n - 1)}}}
+		reads = []*workpb.StageRead{{Stages: []uint32{uint32(n - 1)}}}
 	}
 	for _, read := range reads {
 		for _, from := range read.GetStages() {
@@ -213,7 +213,7 @@ func filesLine(plan *workpb.Plan, sample []*workpb.Fragment, total int64) string
 
 // exchangeName says how a stage's batches receive the records of an earlier stage. Examples are "hash
 // exchange" and "broadcast".
-func exchangeName(read *workpb.Read, stage *workpb.StagePlan) string {
+func exchangeName(read *workpb.StageRead, stage *workpb.StagePlan) string {
 	key := ""
 	if read.GetKey() != "" {
 		key = " on " + Plain(read.GetKey())

@@ -36,7 +36,7 @@ func encodeMetadata(m Member) ([]byte, error) {
 	// coordinator becomes the leader, so the metadata still fits.
 	if m.Role == Coordinator {
 		meta.Term = &m.Term
-		meta.Log = m.LogName[:]
+		meta.LogName = m.LogName[:]
 	}
 	b, err := proto.MarshalOptions{}.MarshalAppend([]byte{metadataFormatVersion}, meta)
 	if err != nil {
@@ -65,7 +65,7 @@ func decodeMetadata(b []byte, m *Member) error {
 	m.Version = meta.Version
 	if m.Role == Coordinator {
 		m.Term = meta.GetTerm()
-		copy(m.LogName[:], meta.Log)
+		copy(m.LogName[:], meta.LogName)
 	}
 	return nil
 }

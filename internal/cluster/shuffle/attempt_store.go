@@ -74,7 +74,7 @@ func shuffleServersByInput(lease *workpb.Lease) (servers map[string][]*workpb.Sh
 		}
 	}
 	addOutputs(lease.GetInputs())
-	for _, table := range lease.GetTables() {
+	for _, table := range lease.GetTableOutputs() {
 		addOutputs(table.GetOutputs())
 	}
 	return servers

@@ -169,7 +169,7 @@ func (s *Server) verifyLeaseWithCoordinator(ctx context.Context, object string, 
 	caller, _ := identity.PeerFromContext(ctx)
 	ctx, cancel := context.WithTimeout(ctx, authorizationTimeout)
 	defer cancel()
-	err := s.config.AuthorizeReader(ctx, &workpb.CheckReaderRequest{Name: object, Lease: lease, Certificate: caller.Name, Token: caller.Token})
+	err := s.config.AuthorizeReader(ctx, &workpb.CheckReaderRequest{Name: object, Lease: lease, CertificateName: caller.Name, TokenName: caller.Token})
 	if err != nil && ctx.Err() != nil {
 		return status.Error(codes.Unavailable, "the shuffle server can't reach the coordinator")
 	}

@@ -26,7 +26,7 @@ import (
 
 // leaseProof returns the lease with the given number in job 1, and outputName returns the name of its output.
 func leaseProof(lease int) *workpb.LeaseProof {
-	return &workpb.LeaseProof{Range: &pb.Range{Job: 1, Stage: 1}, Fence: &workpb.Fence{Lease: uint64(lease)}}
+	return &workpb.LeaseProof{Range: &pb.Range{Job: 1, Stage: 1}, Fence: &workpb.Fence{LeaseNumber: uint64(lease)}}
 }
 
 func outputName(lease int) string {
@@ -63,7 +63,7 @@ func (s testCluster) newWorker(name string, maxBytes int) *Server {
 		NetworkConfig: TLSNetworkConfig("127.0.0.1:0", keys), WorkerName: name, Store: s.store, OutputDir: s.TempDir(), MaxDiskBytes: int64(maxBytes),
 		FreeDiskBytes: func() int64 { return 1 << 40 }, PrefersLocalOutputs: func() bool { return true }, OnLocalOutputsChanged: func() {}, Logger: slog.New(slog.DiscardHandler),
 		AuthorizeReader: func(_ context.Context, r *workpb.CheckReaderRequest) error {
-			if r.Certificate == "other" {
+			if r.CertificateName == "other" {
 				return errors.New("no lease")
 			}
 			return nil

@@ -31,14 +31,14 @@ func StartsOver(spec *pb.JobSpec) bool {
 // optimization, and is wrongly false if the output has moved. In that case, one of the two jobs is refused when it
 // commits.
 func SameBookmark(a, b *workpb.JobIdentity) bool {
-	return a.GetBookmark() != 0 && a.GetBookmark() == b.GetBookmark()
+	return a.GetBookmarkHash() != 0 && a.GetBookmarkHash() == b.GetBookmarkHash()
 }
 
 // Continues reports whether a new job should first retry an earlier job, which failed after finishing some
 // batches. It returns false if the new job overwrites the output, or if the result goes to a client, because a
 // retry would then be pointless.
 func Continues(earlier, job *workpb.JobIdentity) bool {
-	adds := job.GetIncremental() && job.GetOutput() != 0 && !job.GetOverwrites()
+	adds := job.GetIncremental() && job.GetOutputHash() != 0 && !job.GetOverwritesOutput()
 	return adds && SameBookmark(earlier, job) && len(Compare(earlier, job)) == 0
 }
 

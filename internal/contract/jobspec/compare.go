@@ -29,40 +29,40 @@ func IdentityOf(r *pb.SubmitJobRequest, client *workpb.ClientOptions) *workpb.Jo
 	spec := resolved(r.GetSpec(), realPath)
 	isStream := r.GetSpec().GetFollow() != nil
 	id := &workpb.JobIdentity{
-		Fields:        map[string]uint64{},
-		Output:        outputOf(spec.GetSink()),
-		Overwrites:    IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_OVERWRITE,
-		ReadsOutput:   readsOutput(spec),
-		LocalTimeZone: client.GetLocalTimeZone() && !isStream,
+		OptionHashes:      map[string]uint64{},
+		OutputHash:        outputOf(spec.GetSink()),
+		OverwritesOutput:  IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_OVERWRITE,
+		ReadsOutput:       readsOutput(spec),
+		UsesLocalTimeZone: client.GetUsesLocalTimeZone() && !isStream,
 	}
 	for path, sum := range hashOptions(spec, func(field protoreflect.FieldDescriptor) bool { return isStream || !mayChange(field) }) {
-		id.Fields[entryOf(path)] += sum
+		id.OptionHashes[entryOf(path)] += sum
 	}
 	for _, u := range r.GetUploads() {
 		version := cmp.Or(string(u.GetSha256()), fmt.Sprint(u.GetModifiedUnixNanos()))
 		if isStream || !u.GetProgram() {
-			id.Fields["uploads"] = hash(id.Fields["uploads"], filepath.Base(u.GetPath()), u.GetTableName(), u.GetSizeBytes(), version)
+			id.OptionHashes["uploads"] = hash(id.OptionHashes["uploads"], filepath.Base(u.GetPath()), u.GetTableName(), u.GetSizeBytes(), version)
 		}
 	}
 	if r.GetPlanOnly() {
-		id.Fields["plan_only"] = 1
-		id.Output = 0
+		id.OptionHashes["plan_only"] = 1
+		id.OutputHash = 0
 	} else if HasBookmark(spec) {
-		id.Bookmark = id.Output
+		id.BookmarkHash = id.OutputHash
 		id.Incremental = spec.GetIncremental()
-		id.StartsOver = StartsOver(spec)
+		id.ResetsBookmark = StartsOver(spec)
 		if name := spec.GetBookmark(); name != "" {
-			id.Bookmark = hash(name)
+			id.BookmarkHash = hash(name)
 		}
 	}
-	delete(id.Fields, "if_changed")
+	delete(id.OptionHashes, "if_changed")
 	// Pieces change only how the result travels, and the command line reads it either way.
 	if WantsPieces(spec.GetSink()) {
-		delete(id.Fields, "sink.extension")
+		delete(id.OptionHashes, "sink.extension")
 	}
 	// An incremental job skips existing outputs anyway.
 	if spec.GetIncremental() && SkipsExisting(spec) {
-		delete(id.Fields, "sink.files.if_exists")
+		delete(id.OptionHashes, "sink.files.if_exists")
 	}
 	return id
 }
@@ -75,16 +75,16 @@ func readsOutput(spec *pb.JobSpec) bool {
 
 // SetOutputFile adds the client's output file to a job's identity. The path must be absolute.
 func SetOutputFile(id *workpb.JobIdentity, path string) {
-	id.Output = hash(realPath(filepath.Clean(path)))
-	id.Overwrites = true
-	id.Fields["output"] = id.Output
+	id.OutputHash = hash(realPath(filepath.Clean(path)))
+	id.OverwritesOutput = true
+	id.OptionHashes["output"] = id.OutputHash
 }
 
 // Compare returns the options in which a job differs from an earlier job. If there are none, the two are the same
 // job.
 func Compare(earlier, job *workpb.JobIdentity) []string {
-	return slices.DeleteFunc(differing(earlier.GetFields(), job.GetFields()), func(path string) bool {
-		return path == "time_zone" && job.GetLocalTimeZone()
+	return slices.DeleteFunc(differing(earlier.GetOptionHashes(), job.GetOptionHashes()), func(path string) bool {
+		return path == "time_zone" && job.GetUsesLocalTimeZone()
 	})
 }
 
@@ -97,15 +97,15 @@ func Supersedes(other, job *workpb.JobIdentity, later, committed bool) bool {
 	// A later run reads the input of a job that never committed, so that job is superseded. But it doesn't read
 	// the records that a committed job has dead-lettered, so retrying that job is still useful.
 	if SameBookmark(other, job) {
-		return later && (other.GetStartsOver() || !committed)
+		return later && (other.GetResetsBookmark() || !committed)
 	}
-	if job.GetOutput() == 0 || job.GetOutput() != other.GetOutput() {
+	if job.GetOutputHash() == 0 || job.GetOutputHash() != other.GetOutputHash() {
 		return false
 	}
-	wouldDeleteOther := job.GetOverwrites() && !committed
+	wouldDeleteOther := job.GetOverwritesOutput() && !committed
 	// Rewriting a table from itself keeps the job's rows, so a retry can still add the job's dead letters.
 	keepsRows := other.GetReadsOutput() && committed
-	hasDeletedJob := other.GetOverwrites() && !keepsRows
+	hasDeletedJob := other.GetOverwritesOutput() && !keepsRows
 	if later && (hasDeletedJob || wouldDeleteOther) {
 		return true
 	}
@@ -115,9 +115,9 @@ func Supersedes(other, job *workpb.JobIdentity, later, committed bool) bool {
 // hasRowsOf reports whether two jobs agree on the options that affect the result's rows. It checks only the
 // options that are set in the second job.
 func hasRowsOf(job, other *workpb.JobIdentity) bool {
-	for path, sum := range other.GetFields() {
+	for path, sum := range other.GetOptionHashes() {
 		decidesRows := path != "time_zone" && !strings.HasPrefix(path, "sink.") && !strings.HasPrefix(path, "batch.")
-		if decidesRows && job.GetFields()[path] != sum {
+		if decidesRows && job.GetOptionHashes()[path] != sum {
 			return false
 		}
 	}

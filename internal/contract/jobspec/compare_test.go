@@ -49,7 +49,7 @@ func TestCompare(t *testing.T) {
 
 func TestALocalTimeZoneMakesNoOtherJob(t *testing.T) {
 	first := IdentityOf(&pb.SubmitJobRequest{Spec: &pb.JobSpec{TimeZone: "UTC"}}, nil)
-	again := IdentityOf(&pb.SubmitJobRequest{Spec: &pb.JobSpec{TimeZone: "CET"}}, &workpb.ClientOptions{LocalTimeZone: true})
+	again := IdentityOf(&pb.SubmitJobRequest{Spec: &pb.JobSpec{TimeZone: "CET"}}, &workpb.ClientOptions{UsesLocalTimeZone: true})
 	if got := Compare(first, again); len(got) > 0 {
 		t.Errorf("the jobs differ in %q", got)
 	}

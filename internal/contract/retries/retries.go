@@ -144,7 +144,7 @@ func nothingLeft(job *pb.Job) error {
 // wayOut says how to get the missing work of a job that can't be retried.
 func (job Job) wayOut() string {
 	switch isIncremental := job.Identity.GetIncremental(); {
-	case job.Committed && (isIncremental || job.Identity.GetOutput() != 0):
+	case job.Committed && (isIncremental || job.Identity.GetOutputHash() != 0):
 		return "its output lacks only the records that millrace dead export " + job.Status.GetId() + " saves; run those as a new job"
 	case isIncremental:
 		return "repeat its command, which reads all input that is still new"

@@ -30,7 +30,7 @@ func TestDecide(t *testing.T) {
 		"failed":  {Job{Status: retriable}, [4]Action{Continue, Continue, Report, Continue}, ""},
 		"running": {Job{Status: &pb.Job{State: running}}, [4]Action{Wait, Wait, Report, Wait}, ""},
 		"another job": {
-			Job{Status: retriable, Identity: &workpb.JobIdentity{Fields: map[string]uint64{"source.files": 1}}},
+			Job{Status: retriable, Identity: &workpb.JobIdentity{OptionHashes: map[string]uint64{"source.files": 1}}},
 			[4]Action{Continue, Refuse, Refuse, Continue}, "differs from this one in source.files",
 		},
 		"interrupted without retries": {
@@ -55,7 +55,7 @@ func TestDecide(t *testing.T) {
 		"incremental": {Job{Status: &pb.Job{State: failed}, Identity: &workpb.JobIdentity{Incremental: true}}, impossible, "still new"},
 		// A new job would write the committed rows again.
 		"committed": {
-			Job{Status: &pb.Job{State: partial}, Committed: true, Identity: &workpb.JobIdentity{Output: 1}}, impossible, "lacks only the records",
+			Job{Status: &pb.Job{State: partial}, Committed: true, Identity: &workpb.JobIdentity{OutputHash: 1}}, impossible, "lacks only the records",
 		},
 	} {
 		for request, want := range c.want {

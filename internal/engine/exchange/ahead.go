@@ -29,7 +29,7 @@ type span struct {
 // sizeOf returns the stored size of an output's frames.
 func sizeOf(o *workpb.Output) int64 {
 	if o.GetObject() == "" {
-		return int64(len(o.GetData()))
+		return int64(len(o.GetInlineData()))
 	}
 	return max(o.GetObjectBytes(), 0)
 }
@@ -37,7 +37,7 @@ func sizeOf(o *workpb.Output) int64 {
 // load returns the span's bytes, unverified. The caller must not change them.
 func (s span) load(ctx context.Context, from store.Store) ([]byte, error) {
 	if s.of.GetObject() == "" {
-		return s.of.GetData()[s.from:s.to], nil
+		return s.of.GetInlineData()[s.from:s.to], nil
 	}
 	object, err := from.Read(ctx, s.of.GetObject(), s.from, s.to-s.from)
 	if err != nil {

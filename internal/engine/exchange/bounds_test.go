@@ -17,7 +17,7 @@ import (
 
 // hashedInput writes hash-partitioned outputs. Each row's value consists of the row's key and a unique number.
 func hashedInput(t *testing.T, in store.Store, name string, outputs, rows, perFrame int, partition func() int64) (input Input, values []string) {
-	input.Read = &workpb.Read{Mode: byHash}
+	input.Read = &workpb.StageRead{Mode: byHash}
 	for i := range outputs {
 		list := make([]row, rows)
 		for j := range list {

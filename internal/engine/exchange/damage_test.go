@@ -19,7 +19,7 @@ import (
 // readEveryWay reads an output whole and as a table. It also reads a keyed output in three ranges.
 func readEveryWay(t *testing.T, in store.Store, o *workpb.Output) (got []string, _ error) {
 	outputs := []*workpb.Output{o}
-	table, _ := new(Reader).Open(t.Context(), in, Share{}, Input{&workpb.Read{Table: "t"}, outputs})
+	table, _ := new(Reader).Open(t.Context(), in, Share{}, Input{&workpb.StageRead{Table: "t"}, outputs})
 	for _, part := range slices.Concat(table[0].Parts, Parts(in, outputs)) {
 		text, err := consume(t.Context(), part)
 		if err != nil {
@@ -53,8 +53,8 @@ func everyKind(t *testing.T, in store.Store) (outputs []*workpb.Output) {
 		},
 	} {
 		a, b := create("", 30), create("", 40)
-		data := slices.Concat(a.GetData(), b.GetData())
-		pack := &workpb.Output{Kind: a.GetKind(), Count: 2, Bytes: a.GetBytes() + b.GetBytes(), Object: name + "-pack", ObjectBytes: int64(len(data))}
+		data := slices.Concat(a.GetInlineData(), b.GetInlineData())
+		pack := &workpb.Output{Kind: a.GetKind(), BatchCount: 2, Bytes: a.GetBytes() + b.GetBytes(), Object: name + "-pack", ObjectBytes: int64(len(data))}
 		if err := in.Create(t.Context(), pack.GetObject(), bytes.NewReader(data)); err != nil {
 			t.Fatal(err)
 		}

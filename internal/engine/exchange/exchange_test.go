@@ -101,7 +101,7 @@ func TestBytesComeBackAsWritten(t *testing.T) {
 		if err != nil || got != all {
 			t.Errorf("of %d bytes come %d back: %v", len(all), len(got), err)
 		}
-		if o.GetBytes() != int64(len(all)) || o.GetCount() != 1 || (o.GetObject() != "") != c.object || (len(o.GetData()) == 0) != c.object {
+		if o.GetBytes() != int64(len(all)) || o.GetBatchCount() != 1 || (o.GetObject() != "") != c.object || (len(o.GetInlineData()) == 0) != c.object {
 			t.Errorf("%d bytes are told as %d in %q", len(all), o.GetBytes(), o.GetObject())
 		}
 	}
@@ -178,13 +178,13 @@ func TestAPackIsManyParts(t *testing.T) {
 	s := store.NewMemory()
 	var pack []byte
 	for _, text := range []string{"a", "b\n", "c"} {
-		pack = append(pack, write(t, s, "", text).GetData()...)
+		pack = append(pack, write(t, s, "", text).GetInlineData()...)
 	}
 	if err := s.Create(t.Context(), "pack", bytes.NewReader(pack)); err != nil {
 		t.Fatal(err)
 	}
 	for _, o := range []*workpb.Output{
-		{Kind: ofBytes, Count: 3, Data: pack}, {Kind: ofBytes, Count: 3, Object: "pack", ObjectBytes: int64(len(pack))},
+		{Kind: ofBytes, BatchCount: 3, InlineData: pack}, {Kind: ofBytes, BatchCount: 3, Object: "pack", ObjectBytes: int64(len(pack))},
 	} {
 		parts := Parts(s, []*workpb.Output{o})
 		// Read twice, because a step that finds a bad record reads its parts again.
@@ -201,7 +201,7 @@ func TestAPackIsManyParts(t *testing.T) {
 				t.Errorf("the parts are %q", got)
 			}
 		}
-		o.Count = 4
+		o.BatchCount = 4
 		if _, err := consume(t.Context(), Parts(s, []*workpb.Output{o})[0]); !errors.Is(err, store.ErrDamaged) {
 			t.Errorf("an output is missing: %v", err)
 		}
@@ -216,8 +216,8 @@ func TestDamagedObjects(t *testing.T) {
 		t.Fatal(err)
 	}
 	for kind, whole := range map[workpb.OutputKind][]byte{
-		ofRecords: finish(t, w).GetData(),
-		ofBytes:   write(t, s, "bytes", "some text").GetData(),
+		ofRecords: finish(t, w).GetInlineData(),
+		ofBytes:   write(t, s, "bytes", "some text").GetInlineData(),
 	} {
 		broken := map[string][]byte{"longer": output.Append(bytes.Clone(whole)), "noise": bytes.Repeat([]byte{7}, 40)}
 		for n := range len(whole) {
@@ -227,14 +227,14 @@ func TestDamagedObjects(t *testing.T) {
 			if err := s.Create(t.Context(), how, bytes.NewReader(data)); err != nil {
 				t.Fatal(err)
 			}
-			o := &workpb.Output{Kind: kind, Count: 1, Object: how, ObjectBytes: int64(len(whole))}
+			o := &workpb.Output{Kind: kind, BatchCount: 1, Object: how, ObjectBytes: int64(len(whole))}
 			_, err := consume(t.Context(), Parts(s, []*workpb.Output{o})[0])
 			if !errors.Is(err, store.ErrDamaged) || !strings.Contains(err.Error(), how) {
 				t.Errorf("%s, %s: %v", kind, how, err)
 			}
 			s.Delete(t.Context(), how)
 		}
-		_, err := consume(t.Context(), Parts(s, []*workpb.Output{{Kind: kind, Count: 1, Object: "gone"}})[0])
+		_, err := consume(t.Context(), Parts(s, []*workpb.Output{{Kind: kind, BatchCount: 1, Object: "gone"}})[0])
 		if !errors.Is(err, store.ErrMissing) || !strings.Contains(err.Error(), "gone") {
 			t.Errorf("%s that are gone: %v", kind, err)
 		}
@@ -301,7 +301,7 @@ func TestForgedOffsetsAreAnError(t *testing.T) {
 	if _, err := consume(t.Context(), Parts(nil, []*workpb.Output{o})[0]); err != nil {
 		t.Fatalf("text that is not UTF-8: %v", err)
 	}
-	o.Data = forge(t, o, func(_ int, frame []byte) []byte {
+	o.InlineData = forge(t, o, func(_ int, frame []byte) []byte {
 		return bytes.Replace(frame, []byte{3, 0, 0, 0, 7}, []byte{3, 0, 0, 64, 7}, 1)
 	})
 	if _, err := consume(t.Context(), Parts(nil, []*workpb.Output{o})[0]); !errors.Is(err, store.ErrDamaged) {
@@ -312,7 +312,7 @@ func TestForgedOffsetsAreAnError(t *testing.T) {
 // forge changes the frames of an inline output, and returns them with valid checksums.
 func forge(t *testing.T, o *workpb.Output, change func(i int, frame []byte) []byte) (data []byte) {
 	t.Helper()
-	from := frames(t.Context(), nil, o, o.GetData(), 0)
+	from := frames(t.Context(), nil, o, o.GetInlineData(), 0)
 	for i := 0; ; i++ {
 		if _, err := from.OwnFrame(); err == io.EOF {
 			return output.Append(data)

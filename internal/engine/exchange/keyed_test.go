@@ -71,7 +71,7 @@ func writeRows(t *testing.T, in store.Store, name string, mode workpb.ReadMode, 
 
 // readShare returns the values of a share.
 func readShare(ctx context.Context, r *Reader, in store.Store, mode workpb.ReadMode, outputs []*workpb.Output, share Share) (values []string, _ error) {
-	reads, err := r.Open(ctx, in, share, Input{&workpb.Read{Mode: mode}, outputs})
+	reads, err := r.Open(ctx, in, share, Input{&workpb.StageRead{Mode: mode}, outputs})
 	if err != nil {
 		return nil, err
 	}
@@ -104,17 +104,17 @@ func readValues(ctx context.Context, read processor.Read, outputs []*workpb.Outp
 func packNeighbours(t *testing.T, in store.Store, random *rand.Rand, outputs []*workpb.Output) (packed []*workpb.Output) {
 	for _, o := range outputs {
 		if n := len(packed) - 1; n >= 0 && o.GetObject() == "" && packed[n].GetObject() == "" && random.IntN(4) > 0 {
-			packed[n] = &workpb.Output{Kind: o.GetKind(), Count: packed[n].GetCount() + 1, Bytes: packed[n].GetBytes() + o.GetBytes(), Data: slices.Concat(packed[n].GetData(), o.GetData())}
+			packed[n] = &workpb.Output{Kind: o.GetKind(), BatchCount: packed[n].GetBatchCount() + 1, Bytes: packed[n].GetBytes() + o.GetBytes(), InlineData: slices.Concat(packed[n].GetInlineData(), o.GetInlineData())}
 		} else {
 			packed = append(packed, o)
 		}
 	}
 	for i, o := range packed {
-		if name := fmt.Sprint("pack", random.Uint64()); o.GetCount() > 1 && random.IntN(2) == 0 {
-			if err := in.Create(t.Context(), name, bytes.NewReader(o.GetData())); err != nil {
+		if name := fmt.Sprint("pack", random.Uint64()); o.GetBatchCount() > 1 && random.IntN(2) == 0 {
+			if err := in.Create(t.Context(), name, bytes.NewReader(o.GetInlineData())); err != nil {
 				t.Fatal(err)
 			}
-			packed[i] = &workpb.Output{Kind: o.GetKind(), Count: o.GetCount(), Bytes: o.GetBytes(), Object: name, ObjectBytes: int64(len(o.GetData()))}
+			packed[i] = &workpb.Output{Kind: o.GetKind(), BatchCount: o.GetBatchCount(), Bytes: o.GetBytes(), Object: name, ObjectBytes: int64(len(o.GetInlineData()))}
 		}
 	}
 	return packed
@@ -183,7 +183,7 @@ func TestTablesReadAhead(t *testing.T) {
 		outputs, want = append(outputs, finish(t, w)), append(want, value)
 	}
 	read := func(outputs []*workpb.Output) (got []string, _ error) {
-		table, err := new(Reader).Open(t.Context(), in, Share{}, Input{&workpb.Read{Table: "t"}, outputs})
+		table, err := new(Reader).Open(t.Context(), in, Share{}, Input{&workpb.StageRead{Table: "t"}, outputs})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -346,10 +346,10 @@ func TestKeyedOutputsRefuseOtherRecords(t *testing.T) {
 func TestDamagedIndexes(t *testing.T) {
 	o := writeRows(t, nil, "o", byRange, []row{{"1", "a"}, {"2", "b"}, {"3", "c"}}, 2)
 	read := func(data []byte) error {
-		_, err := readShare(t.Context(), &Reader{}, nil, byRange, []*workpb.Output{{Kind: keyed, Count: 1, Data: data}}, Share{1, 2, 2})
+		_, err := readShare(t.Context(), &Reader{}, nil, byRange, []*workpb.Output{{Kind: keyed, BatchCount: 1, InlineData: data}}, Share{1, 2, 2})
 		return err
 	}
-	data := o.GetData()
+	data := o.GetInlineData()
 	for at := range data {
 		if err := read(data[:at]); !errors.Is(err, store.ErrDamaged) {
 			t.Fatalf("cut at %d: %v", at, err)

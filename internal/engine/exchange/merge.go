@@ -66,7 +66,7 @@ func (m *merger) mergeOutputs(ctx context.Context, in store.Store, outputs []*wo
 // those as inline outputs.
 func unpack(ctx context.Context, from store.Store, outputs []*workpb.Output) (single []*workpb.Output, _ error) {
 	for _, o := range outputs {
-		if o.GetCount() <= 1 {
+		if o.GetBatchCount() <= 1 {
 			single = append(single, o)
 			continue
 		}
@@ -75,7 +75,7 @@ func unpack(ctx context.Context, from store.Store, outputs []*workpb.Output) (si
 			return nil, err
 		}
 		for _, m := range members {
-			single = append(single, &workpb.Output{Kind: o.GetKind(), Bytes: o.GetBytes(), Count: 1, Data: m.data})
+			single = append(single, &workpb.Output{Kind: o.GetKind(), Bytes: o.GetBytes(), BatchCount: 1, InlineData: m.data})
 		}
 	}
 	return single, nil

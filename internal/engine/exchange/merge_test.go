@@ -67,7 +67,7 @@ func TestGatherReadsSlices(t *testing.T) {
 func TestAMergeReportsDamage(t *testing.T) {
 	in := store.NewMemory()
 	o := writeRows(t, in, "a", byRange, []row{{"first", "a"}, {"second", "b"}}, 1)
-	o.Data[strings.Index(string(o.Data), "second")]++
+	o.InlineData[strings.Index(string(o.InlineData), "second")]++
 	if merged, err := Merge(t.Context(), in, "merged", []*workpb.Output{o, o}, true, noProgress); err == nil {
 		t.Errorf("got %v, want an error", merged)
 	}

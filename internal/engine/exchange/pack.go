@@ -38,7 +38,7 @@ func (m member) open(ctx context.Context, from store.Store) *output.Reader {
 // packed returns one part for each output in a pack.
 func packed(from store.Store, o *workpb.Output) []processor.Part {
 	p := &pack{Output: o, store: from}
-	parts := make([]processor.Part, o.GetCount())
+	parts := make([]processor.Part, o.GetBatchCount())
 	for i := range parts {
 		parts[i] = part(o, func(ctx context.Context) (*output.Reader, error) { return p.open(ctx, i) })
 	}
@@ -83,7 +83,7 @@ func loadPack(ctx context.Context, from store.Store, p *workpb.Output, content i
 	for begin := int64(0); ; {
 		n, err := all.Frame()
 		switch end := all.Offset(); {
-		case err == io.EOF && len(members) == int(p.GetCount()):
+		case err == io.EOF && len(members) == int(p.GetBatchCount()):
 			return members, nil
 		case err == io.EOF:
 			return nil, all.Damaged("outputs are missing")

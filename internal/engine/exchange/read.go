@@ -28,7 +28,7 @@ func Parts(from store.Store, outputs []*workpb.Output) []processor.Part {
 				n++
 			}
 			parts = append(parts, keyedPart(from, outputs[:n]))
-		case o.GetCount() > 1:
+		case o.GetBatchCount() > 1:
 			parts = append(parts, packed(from, o)...)
 		default:
 			parts = append(parts, part(o, func(ctx context.Context) (*output.Reader, error) { return output.Open(ctx, from, o) }))
@@ -52,7 +52,7 @@ func damaged(ctx context.Context, o *workpb.Output, problem string) error {
 
 // part returns the output of one batch as a part of a step's input.
 func part(o *workpb.Output, open opener) processor.Part {
-	batches := max(o.GetCount(), 1)
+	batches := max(o.GetBatchCount(), 1)
 	p := processor.Part{Bytes: o.GetBytes() / batches, Rows: o.GetRecords() / batches, Whole: true}
 	if kind := o.GetKind(); kind != workpb.OutputKind_OUTPUT_KIND_BYTES && kind != workpb.OutputKind_OUTPUT_KIND_FILES {
 		p.Records = func(ctx context.Context) processor.Records { return records(ctx, o, open) }

@@ -26,7 +26,7 @@ type Share struct{ From, To, Partitions int64 }
 
 // Input is one input of a stage: the plan's description of it, and the outputs that the lease lists for it.
 type Input struct {
-	Read    *workpb.Read
+	Read    *workpb.StageRead
 	Outputs []*workpb.Output
 }
 
@@ -131,8 +131,8 @@ func totals(outputs []*workpb.Output) (bytes, records int64) {
 func digest(outputs []*workpb.Output) string {
 	h := sha256.New()
 	for _, o := range outputs {
-		fmt.Fprintf(h, "%q %d ", o.GetObject(), len(o.GetData()))
-		h.Write(o.GetData())
+		fmt.Fprintf(h, "%q %d ", o.GetObject(), len(o.GetInlineData()))
+		h.Write(o.GetInlineData())
 	}
 	return hex.EncodeToString(h.Sum(nil))
 }
@@ -252,7 +252,7 @@ func loadIndexes(ctx context.Context, from store.Store, outputs []*workpb.Output
 	group.SetLimit(readsAhead)
 	for i, o := range outputs {
 		load := loadIndex
-		if o.GetCount() > 1 {
+		if o.GetBatchCount() > 1 {
 			load = loadPackIndexes
 		}
 		group.Go(func() (err error) {
@@ -348,7 +348,7 @@ func yieldOutput(
 		}
 		return true
 	}
-	if o.GetCount() <= 1 {
+	if o.GetBatchCount() <= 1 {
 		return yieldAll(output.NewReader(ctx, from, o.GetObject(), content, 0))
 	}
 	members, err := loadPack(ctx, from, o, content)

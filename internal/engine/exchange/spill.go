@@ -12,11 +12,11 @@ import (
 // Spill moves an inline output into the object with the given name, if the output is too large for an outcome.
 // That can happen with the list of a batch's partition files. After an error, the caller drops the output.
 func Spill(ctx context.Context, to store.Store, name string, o *workpb.Output) error {
-	data := o.GetData()
+	data := o.GetInlineData()
 	if len(data) <= maxInline {
 		return nil
 	}
-	o.Data = nil
+	o.InlineData = nil
 	o.Object = name
 	o.ObjectBytes = int64(len(data))
 	if err := to.Create(ctx, name, bytes.NewReader(data)); err != nil {

@@ -49,7 +49,7 @@ type Writer struct {
 // Create starts an output. A large output becomes the object with the given name. Its frames are
 // compressed if they cross a network.
 func Create(ctx context.Context, in store.Store, name string, kind workpb.OutputKind) *Writer {
-	w := &Writer{ctx: ctx, store: in, name: name, output: &workpb.Output{Kind: kind, Count: 1}}
+	w := &Writer{ctx: ctx, store: in, name: name, output: &workpb.Output{Kind: kind, BatchCount: 1}}
 	w.frames = output.Writer{To: (*objectWriter)(w), Compress: store.CrossesNetwork(in)}
 	if isKeyed(w.output) {
 		w.index = &indexer{}
@@ -181,7 +181,7 @@ func (w *Writer) Finish() (*workpb.Output, error) {
 		w.Abandon()
 		return nil, err
 	}
-	if w.output.GetObject() == "" && w.output.GetData() == nil {
+	if w.output.GetObject() == "" && w.output.GetInlineData() == nil {
 		return nil, nil
 	}
 	return w.output, nil
@@ -207,7 +207,7 @@ func (w *Writer) end() error {
 		return err
 	}
 	if size := max(w.frames.Size(), w.output.GetBytes()); size <= maxQueuedInline || size <= maxInline && !w.IsQueued {
-		w.output.Data = bytes.Clone(w.frames.Buffered()) // don't keep the buffer's spare capacity
+		w.output.InlineData = bytes.Clone(w.frames.Buffered()) // don't keep the buffer's spare capacity
 		return nil
 	}
 	if err := w.frames.Flush(); err != nil {

@@ -72,9 +72,9 @@ func (p *planner) draftBookmark(ctx context.Context) error {
 	if at := slices.IndexFunc(p.plan.Stages, (*workpb.StagePlan).GetCommits); at >= 0 && len(p.bookmark.ChangeStages) > 0 {
 		commit := p.plan.Stages[at]
 		if len(commit.Reads) == 0 {
-			commit.Reads = []*workpb.Read{{Stages: []uint32{uint32(at)}}}
+			commit.Reads = []*workpb.StageRead{{Stages: []uint32{uint32(at)}}}
 		}
-		commit.Reads = append(commit.Reads, &workpb.Read{Stages: p.bookmark.ChangeStages, Table: sink.ChangesTable})
+		commit.Reads = append(commit.Reads, &workpb.StageRead{Stages: p.bookmark.ChangeStages, Table: sink.ChangesTable})
 	}
 	p.markFilesAsItems()
 	p.noteEarlierRecords()
@@ -156,7 +156,7 @@ func (p *planner) planNothing(ctx context.Context) (err error) {
 	p.plan.Format = pb.Format_FORMAT_LINES
 	p.plan.ResultFormat = pb.Format_FORMAT_LINES
 	p.plan.Stages = []*workpb.StagePlan{{
-		Name: "1", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE},
+		Name: "1", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_LATE},
 		Steps: []*workpb.Step{encode}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES, Reason: errNothingNew.Error(),
 	}}
 	return err

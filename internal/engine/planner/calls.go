@@ -57,7 +57,7 @@ func (b *builder) prepareCalls(how caller) error {
 	calls := stage.GetCalls()
 	if calls == nil {
 		divisible := direct && !b.isOneBatch()
-		calls = &workpb.Calls{
+		calls = &workpb.CallTraits{
 			Step:    uint32(len(stage.GetSteps())),
 			MayStop: divisible && !how.wholeBatch,
 			Retries: jobspec.CallRetries(jobspec.LimitsOf(b.spec, b.last.stage).Retries, how.program),
@@ -179,14 +179,14 @@ func (b *builder) beginOverRecords() error {
 	if b.input.stage != nil {
 		b.current.Name = b.input.name
 	}
-	b.begin(&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_RECORDS, Cut: b.cut(), Reads: []*workpb.Read{b.forwarded()}}, b.flow)
+	b.begin(&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_RECORDS, Cut: b.cut(), Reads: []*workpb.StageRead{b.forwarded()}}, b.flow)
 	b.spreadAnswer = true
 	return nil
 }
 
 // forwarded returns a Read of the latest stage's output that sends each record to exactly one batch.
-func (b *builder) forwarded() *workpb.Read {
-	return &workpb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_FORWARD}
+func (b *builder) forwarded() *workpb.StageRead {
+	return &workpb.StageRead{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_FORWARD}
 }
 
 // batchesPerThread is the maximum number of concurrent query batches per core on one machine.

@@ -173,8 +173,8 @@ func (b *builder) addCarried(ctx context.Context, d *derive.Derivation, c *deriv
 // collecting returns a stage without steps that reads all outputs of the given stage in one batch.
 func collecting(stage uint32) *workpb.StagePlan {
 	return &workpb.StagePlan{
-		Input: workpb.StageInput_STAGE_INPUT_COLLECT, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE},
-		Reads: []*workpb.Read{{Stages: []uint32{stage}, Mode: workpb.ReadMode_READ_MODE_ALL}},
+		Input: workpb.StageInput_STAGE_INPUT_COLLECT, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE},
+		Reads: []*workpb.StageRead{{Stages: []uint32{stage}, Mode: workpb.ReadMode_READ_MODE_ALL}},
 	}
 }
 

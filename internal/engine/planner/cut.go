@@ -11,12 +11,12 @@ import (
 
 // cut returns the rule for cutting the source into batches, according to the job's batching options. A stream's
 // driver applies these options itself, so the stream's plan doesn't depend on them.
-func (p *planner) cut() *workpb.Cut {
+func (p *planner) cut() *workpb.CutPolicy {
 	if p.spec.GetFollow() != nil {
-		return &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE}
+		return &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_LATE}
 	}
 	batching := p.spec.GetBatch()
-	cut := &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE, MaxFiles: batching.GetFiles()}
+	cut := &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_LATE, MaxFiles: batching.GetFiles()}
 	switch {
 	case batching.GetBatches() > 0:
 		cut.Rule = workpb.CutRule_CUT_RULE_BATCHES

@@ -18,7 +18,7 @@ import (
 
 // invocationsOf describes how a stage runs its program, so that the ledger can handle a failed invocation. The stage's cut must
 // be final. invocationsOf returns nil if the stage has no program, or if the ledger may split a failed batch in half.
-func (b *builder) invocationsOf(index int) *workpb.Invocations {
+func (b *builder) invocationsOf(index int) *workpb.InvocationTraits {
 	stage := b.stages[index]
 	cut := stage.GetCut()
 	steps := stage.GetSteps()
@@ -34,7 +34,7 @@ func (b *builder) invocationsOf(index int) *workpb.Invocations {
 	}
 	perLine := steps[0].GetCommand().GetEach() && b.plan.GetFormat() != pb.Format_FORMAT_FILES
 	isFile := hasRecords && perFile && !perLine
-	return &workpb.Invocations{OfItems: isFile || hasOneRecord(stage), Combined: index < b.combined, ReplacesOutput: b.replacesOutput}
+	return &workpb.InvocationTraits{OfItems: isFile || hasOneRecord(stage), Combined: index < b.combined, ReplacesOutput: b.replacesOutput}
 }
 
 func isColdProgram(s *workpb.Step) bool {

@@ -355,7 +355,7 @@ func (b *builder) streamStage() *workpb.StagePlan {
 	step := &workpb.StreamStep{Rows: first.GetSteps(), Probe: b.probe}
 	stage := &workpb.StagePlan{
 		Name: first.GetName(), Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
-		Cut:    &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
+		Cut:    &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
 		Steps:  []*workpb.Step{{Processor: &workpb.Step_Stream{Stream: step}}},
 		Reason: "records are processed as they come",
 	}

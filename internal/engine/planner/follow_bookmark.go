@@ -25,7 +25,7 @@ func (p *planner) streamHasBookmark() bool {
 	return canReadAgain && (isMarked || p.job.GetSpec().GetBookmark() != "")
 }
 
-func (p *planner) isUpdate() bool { return p.job.GetWriter() != "" }
+func (p *planner) isUpdate() bool { return p.job.GetWriterId() != "" }
 
 // inheritName makes an update use the same bookmark name as the job that it replaces.
 func (p *planner) inheritName() {

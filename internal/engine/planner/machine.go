@@ -66,7 +66,7 @@ func (b *builder) whyOneQueryBySize(tables []*derive.Relation) string {
 // source yet, that there is one machine, and that none of the job's options needs several batches.
 func (b *builder) mayBeOneBatch() bool {
 	return b.flow.source && len(b.current.GetSteps()) == 0 && b.deps.FleetSlots == 0 && !b.deps.Resumable &&
-		proto.Equal(b.cut(), &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE}) && jobspec.MaxBadOf(b.spec).None()
+		proto.Equal(b.cut(), &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_LATE}) && jobspec.MaxBadOf(b.spec).None()
 }
 
 // trial runs a partial query on the first records, and returns the number of result rows. It returns 0 if the

@@ -172,6 +172,6 @@ func (b *builder) cutByItem(hasPositions bool) error {
 	case scansInput(stage):
 		b.numbered = b.numbered || slices.ContainsFunc(b.plan.GetFragments(), (*workpb.Fragment).GetWhole)
 	}
-	stage.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}
+	stage.Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}
 	return nil
 }

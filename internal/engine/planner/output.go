@@ -224,7 +224,7 @@ func (b *builder) planFiles(ctx context.Context, want pb.Format) (err error) {
 func (b *builder) convertsText(step *workpb.EncodeStep) bool {
 	isHeld := func(c *workpb.Column) bool { return b.held != nil && format.Find(b.held.Columns, c.GetName()) != nil }
 	sharesColumns := slices.ContainsFunc(b.flow.columns, isHeld)
-	if b.job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED { // a retry must match the batches that the earlier plan has written
+	if b.job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED { // a retry must match the batches that the earlier plan has written
 		sharesColumns = b.before.GetFileEncoding().GetExisting() != nil
 	}
 	isDeclared := b.flow.isProgramTable() && len(b.flow.columns) > 0 && step.GetFormat() == b.flow.format

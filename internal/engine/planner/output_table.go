@@ -144,7 +144,7 @@ func (b *builder) guessedColumns() []*workpb.Column {
 // tableGivesColumns reports whether a finite job writes to a table that existed before the job, and keeps its columns.
 func (b *builder) tableGivesColumns() bool {
 	exists := b.plan.GetOutputTable().GetId() != "" && b.spec.GetFollow() == nil
-	if b.job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED { // a retry must match the batches that the earlier plan has written
+	if b.job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED { // a retry must match the batches that the earlier plan has written
 		return exists && b.before.GetFileEncoding().GetExisting() != nil
 	}
 	return exists && !b.plannedTable().TakesResultColumns()

@@ -181,7 +181,7 @@ func (b *builder) open() *workpb.StagePlan {
 		}
 		if len(b.stages) > 0 {
 			b.current.Input = workpb.StageInput_STAGE_INPUT_COLLECT
-			b.current.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}
+			b.current.Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE}
 		}
 		b.stages = append(b.stages, b.current)
 	}
@@ -222,8 +222,8 @@ func (b *builder) partitions() uint32 {
 
 // partitioned returns a stage without steps that reads partitions. If the job sets the number of partitions, each
 // partition is one batch.
-func (b *builder) partitioned(reads ...*workpb.Read) *workpb.StagePlan {
-	cut := &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE}
+func (b *builder) partitioned(reads ...*workpb.StageRead) *workpb.StagePlan {
+	cut := &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_LATE}
 	if n := b.spec.GetBatch().GetPartitions(); n > 0 {
 		cut.Rule = workpb.CutRule_CUT_RULE_BATCHES
 		cut.Size = int64(n)
@@ -256,7 +256,7 @@ func (b *builder) collect(reason string) {
 	switch {
 	case b.isOneBatch():
 	case b.current == nil:
-		b.open().Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}
+		b.open().Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE}
 		b.current.Reason = reason
 	case len(b.current.GetSteps()) == 0:
 		b.makeOneBatch()
@@ -270,7 +270,7 @@ func (b *builder) collect(reason string) {
 // makeOneBatch makes the current stage run as a single batch. The stage must not have any steps yet.
 func (b *builder) makeOneBatch() {
 	stage := b.current
-	stage.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}
+	stage.Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE}
 	if in := stage.GetInput(); in == workpb.StageInput_STAGE_INPUT_PARTITIONS || in == workpb.StageInput_STAGE_INPUT_RECORDS {
 		stage.Input = workpb.StageInput_STAGE_INPUT_COLLECT
 		stage.Partitions = 0

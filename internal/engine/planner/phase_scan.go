@@ -83,7 +83,7 @@ func pointAtScans(stages []*workpb.StagePlan, plan *workpb.Plan) {
 
 // index finds the offsets at which a table's files may be cut. That is needed only if the job sets the number of
 // records in a batch, and for the row groups of a lake table.
-func (p *planner) index(ctx context.Context, r *source.Reader, files *workpb.Plan, cut *workpb.Cut) error {
+func (p *planner) index(ctx context.Context, r *source.Reader, files *workpb.Plan, cut *workpb.CutPolicy) error {
 	if files.GetFormat() == pb.Format_FORMAT_PARQUET && cut.GetRule() != workpb.CutRule_CUT_RULE_LATE {
 		dropCuts(files) // cut by the job's batch size, and not at row groups
 	}
@@ -152,7 +152,7 @@ func (b *builder) enlargeBatches() {
 // measureCalls counts or estimates the records of a text source, so that the stages that call the user's code can
 // cut their batches by records.
 func (b *builder) measureCalls(ctx context.Context) error {
-	var all []*workpb.Calls
+	var all []*workpb.CallTraits
 	exact := int64(countedBytes)
 	for _, stage := range b.stages {
 		cut := stage.GetCut()

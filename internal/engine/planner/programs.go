@@ -429,7 +429,7 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 		scatter := b.add(b.phase(s, workpb.FunctionPhase_FUNCTION_PHASE_SCATTER), requires, records(nil))
 		scatter.Output = workpb.OutputKind_OUTPUT_KIND_KEYED
 		explain(scatter, fmt.Sprintf("the values that %s emits are sorted and combined in each batch", s.GetFunction()))
-		b.begin(b.partitioned(&workpb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_RANGE, Key: "key"}), b.flow)
+		b.begin(b.partitioned(&workpb.StageRead{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_RANGE, Key: "key"}), b.flow)
 		explain(b.add(b.phase(s, workpb.FunctionPhase_FUNCTION_PHASE_GATHER), requires, result), "each batch combines the values of a range of keys")
 		b.spreadAnswer = true
 		return nil

@@ -75,7 +75,7 @@ func (b *builder) selectsAllRecords(d *derive.Derivation) bool {
 
 // readOnce makes a stage that scans an input run as a single batch.
 func readOnce(in *input, stage *workpb.StagePlan) {
-	stage.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}
+	stage.Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE}
 	stage.Reason = protocol.OneBatchLabel + "its connections to " + in.connector.Name + " share one snapshot"
 }
 
@@ -101,8 +101,8 @@ func (b *builder) beginOverSnapshot() {
 
 // beginOverCopy begins a stage that reads the rows which an earlier stage has copied, with one position per row.
 func (b *builder) beginOverCopy(stage uint32, columns []*workpb.Column) {
-	read := &workpb.Read{Stages: []uint32{stage}, Mode: workpb.ReadMode_READ_MODE_FORWARD}
-	b.begin(&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_RECORDS, Cut: b.cut(), Reads: []*workpb.Read{read}}, records(columns))
+	read := &workpb.StageRead{Stages: []uint32{stage}, Mode: workpb.ReadMode_READ_MODE_FORWARD}
+	b.begin(&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_RECORDS, Cut: b.cut(), Reads: []*workpb.StageRead{read}}, records(columns))
 	// Hide the batch boundaries, so that a program gets the whole table at once, unless the job sets a batch size.
 	b.spreadAnswer = b.cut().GetRule().IsLate()
 }

@@ -8,11 +8,11 @@ import (
 
 // readsOf returns the inputs of stage n. Stages are numbered from 1. If the stage names no input, it reads all
 // outputs of the previous stage.
-func (b *builder) readsOf(n uint32) []*workpb.Read {
+func (b *builder) readsOf(n uint32) []*workpb.StageRead {
 	if stage := b.stages[n-1]; len(stage.GetReads()) > 0 || stage.GetInput() != workpb.StageInput_STAGE_INPUT_COLLECT {
 		return stage.GetReads()
 	}
-	return []*workpb.Read{{Stages: []uint32{n - 1}, Mode: workpb.ReadMode_READ_MODE_ALL}}
+	return []*workpb.StageRead{{Stages: []uint32{n - 1}, Mode: workpb.ReadMode_READ_MODE_ALL}}
 }
 
 // producersOf returns the stages that a stage reads.

@@ -19,13 +19,13 @@ import (
 // size. Planning is deterministic, so the stages that have already run stay the same.
 
 // addReplan adds a stage that measures the size of the given outputs, and plans the job again if they are large.
-func (b *builder) addReplan(read *workpb.Read) {
+func (b *builder) addReplan(read *workpb.StageRead) {
 	measured := make([]int64, b.measures())
 	copy(measured, b.measured)
 	b.begin(&workpb.StagePlan{
 		Input:   workpb.StageInput_STAGE_INPUT_COLLECT,
-		Cut:     &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE},
-		Reads:   []*workpb.Read{read},
+		Cut:     &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE},
+		Reads:   []*workpb.StageRead{read},
 		Replans: true,
 		Reason:  protocol.OneBatchLabel + "if this result is large, the later stages are planned again",
 	}, b.flow)

@@ -282,7 +282,7 @@ func (b *builder) settleStages() {
 // commit returns a stage for one phase of the commit of files.
 func commit(phase workpb.CommitPhase, output workpb.OutputKind, reason string) *workpb.StagePlan {
 	return &workpb.StagePlan{
-		Name: "commit", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE},
+		Name: "commit", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE},
 		Steps:  []*workpb.Step{{Processor: &workpb.Step_Commit{Commit: &workpb.CommitStep{Phase: phase}}}},
 		Output: output, Reason: reason, Commits: true,
 	}

@@ -34,7 +34,7 @@ func (b *builder) sortBy(ctx context.Context, keys []string, label string) error
 			return processor.Fatal("stage %s: its records can't be sorted by %s: %v", b.name, label, err)
 		}
 		b.add(&workpb.Step{Processor: &workpb.Step_Sql{Sql: keyed}}, "sql", records(columns)).Output = workpb.OutputKind_OUTPUT_KIND_KEYED
-		b.begin(b.partitioned(&workpb.Read{
+		b.begin(b.partitioned(&workpb.StageRead{
 			Stages: []uint32{uint32(len(b.stages))},
 			Mode:   workpb.ReadMode_READ_MODE_RANGE,
 			Key:    label,

@@ -199,7 +199,7 @@ func (b *builder) addSpread(ctx context.Context, d *derive.Derivation, stages []
 		s.reader = b.current
 		b.stages = b.stages[:len(b.stages)-1]
 	default:
-		s.reader = b.partitioned(&workpb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_FORWARD})
+		s.reader = b.partitioned(&workpb.StageRead{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_FORWARD})
 	}
 	for i, stage := range stages {
 		if stage.Oversized != nil {
@@ -270,8 +270,8 @@ func (s *spreading) collectInput() {
 }
 
 // read returns the Read for a table whose records are the outputs of earlier stages.
-func (s *spreading) read(r derive.Read) *workpb.Read {
-	read := &workpb.Read{Stages: slices.Clone(s.stored[sqlname.Fold(r.Name)].stages), Mode: r.Mode, Key: r.Key, MaySplit: r.MaySplit}
+func (s *spreading) read(r derive.Read) *workpb.StageRead {
+	read := &workpb.StageRead{Stages: slices.Clone(s.stored[sqlname.Fold(r.Name)].stages), Mode: r.Mode, Key: r.Key, MaySplit: r.MaySplit}
 	if len(r.Stages) > 0 {
 		read.Stages = nil
 	}

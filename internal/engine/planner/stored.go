@@ -33,12 +33,12 @@ func (b *builder) store(ctx context.Context, name string, columns []*workpb.Colu
 func (b *builder) broadcast(name string) {
 	stage := b.open()
 	s := b.stored[sqlname.Fold(name)]
-	if slices.ContainsFunc(stage.GetReads(), func(r *workpb.Read) bool { return sqlname.Equal(r.GetTable(), name) }) {
+	if slices.ContainsFunc(stage.GetReads(), func(r *workpb.StageRead) bool { return sqlname.Equal(r.GetTable(), name) }) {
 		return
 	}
 	// A stage's first Read is its input. This stage reads the previous stage implicitly, so add that Read first.
 	if len(stage.GetReads()) == 0 && stage.GetInput() == workpb.StageInput_STAGE_INPUT_COLLECT {
-		stage.Reads = []*workpb.Read{{Stages: []uint32{uint32(len(b.stages) - 1)}, Mode: workpb.ReadMode_READ_MODE_ALL}}
+		stage.Reads = []*workpb.StageRead{{Stages: []uint32{uint32(len(b.stages) - 1)}, Mode: workpb.ReadMode_READ_MODE_ALL}}
 	}
-	stage.Reads = append(stage.Reads, &workpb.Read{Stages: slices.Clone(s.stages), Mode: workpb.ReadMode_READ_MODE_ALL, Table: name})
+	stage.Reads = append(stage.Reads, &workpb.StageRead{Stages: slices.Clone(s.stages), Mode: workpb.ReadMode_READ_MODE_ALL, Table: name})
 }

@@ -130,7 +130,7 @@ func (b *builder) uniteInBatches() {
 	}
 	b.end()
 	explain(b.add(step(&workpb.UniteStep{OnlySchema: true}), "", records(nil)), protocol.OneBatchLabel+"the columns of all batches are found (`columns` declares them)")
-	schema := &workpb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_ALL, Table: "__columns"}
+	schema := &workpb.StageRead{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_ALL, Table: "__columns"}
 	b.begin(b.partitioned(results, schema), in)
 	b.add(step(&workpb.UniteStep{ReadsSchema: true}), "", records(nil))
 }

@@ -82,7 +82,7 @@ func (c *Calls) Postpone(retry int, stepHasSucceeded bool, at Mark, failure *Fai
 		return false
 	}
 	c.locked(func() {
-		c.report.Postponed = &workpb.PostponedRetry{Number: uint32(retry), Pause: durationpb.New(pause)}
+		c.report.Postponed = &workpb.PostponedRetry{Number: uint32(retry), Backoff: durationpb.New(pause)}
 	})
 	return true
 }

@@ -84,9 +84,9 @@ func (b Bookmarks) place(ctx context.Context, job *workpb.JobContext, to Target,
 	result := bookmark.Result{
 		Changes:    list.GetBookmarkChanges(),
 		Files:      int64(len(list.GetFiles())),
-		Incomplete: job.GetIncomplete(),
-		LeftOut:    job.GetLeftOut(),
-		JobRetry:   job.GetRetry(),
+		Incomplete: job.GetIsIncomplete(),
+		LeftOut:    job.GetOmittedRecords(),
+		JobRetry:   job.GetRetryNumber(),
 	}
 	return b.commit(ctx, draft, result, func(*bookmarkpb.Commit) error { return to.Place(ctx, list) })
 }
@@ -128,7 +128,7 @@ func (b Bookmarks) CommitEmpty(ctx context.Context, job *workpb.JobContext, draf
 	leavesInput := job.GetPlan().GetLeavesInput()
 	job = outputJob(job, draft.JobId, 0)
 	job.Plan = plan
-	job.Incomplete = leavesInput
+	job.IsIncomplete = leavesInput
 	switch to := b.SinkOf(job).(type) {
 	case Target:
 		job.Plan.SinkMarker, err = to.Mark(ctx)
@@ -153,9 +153,9 @@ func (b Bookmarks) CommitEmpty(ctx context.Context, job *workpb.JobContext, draf
 func outputJob(of *workpb.JobContext, id string, retry uint32) *workpb.JobContext {
 	spec := of.GetSpec()
 	return &workpb.JobContext{
-		JobId: id,
-		Retry: retry,
-		Spec:  &pb.JobSpec{Name: spec.GetName(), Sink: spec.GetSink(), Bookmark: spec.GetBookmark(), Incremental: true},
+		JobId:       id,
+		RetryNumber: retry,
+		Spec:        &pb.JobSpec{Name: spec.GetName(), Sink: spec.GetSink(), Bookmark: spec.GetBookmark(), Incremental: true},
 	}
 }
 
@@ -191,5 +191,5 @@ func WriterOf(job *workpb.JobContext) string {
 	if job.GetSpec().GetFollow() != nil && bookmark.ParseMarker(bookmark.FormatMarker(first)) != nil {
 		return first.Tag
 	}
-	return cmp.Or(job.GetWriter(), job.GetJobId())
+	return cmp.Or(job.GetWriterId(), job.GetJobId())
 }

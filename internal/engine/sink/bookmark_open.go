@@ -40,7 +40,7 @@ type opening struct {
 // doesn't match the bookmark. If the job is only planned and won't run, Open changes nothing.
 func (b Bookmarks) Open(ctx context.Context, job *workpb.JobContext) (*bookmark.Draft, error) {
 	spec := job.GetSpec()
-	isRetry := job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED
+	isRetry := job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED
 	o := &opening{Bookmarks: b, job: job, draft: &workpb.BookmarkDraft{
 		Owner: job.GetUser(), Name: spec.GetBookmark(), Output: outputName(spec.GetSink()), JobId: job.GetJobId(),
 		Groups: job.GetGroups(), StartsOver: jobspec.StartsOver(spec) && !isRetry,
@@ -111,7 +111,7 @@ func (o *opening) find(ctx context.Context) error {
 	}
 	place := d.Output
 	if !isFolder {
-		place = fmt.Sprint(jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: outputJob(o.job, "", 0).GetSpec()}, nil).GetOutput())
+		place = fmt.Sprint(jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: outputJob(o.job, "", 0).GetSpec()}, nil).GetOutputHash())
 	}
 	id, earlier, err := bookmark.NewID(ctx, o.Store, d.Owner, place)
 	if err != nil {
@@ -128,7 +128,7 @@ func (o *opening) find(ctx context.Context) error {
 // An update of a stream is allowed to change the output.
 func (o *opening) checkKey(context.Context) error {
 	isOthers := o.output == nil && o.state.GetId() != "" && o.state.GetOutput() != o.draft.Output
-	if !isOthers || o.draft.StartsOver || o.job.GetWriter() != "" {
+	if !isOthers || o.draft.StartsOver || o.job.GetWriterId() != "" {
 		return nil
 	}
 	return processor.Fatal("the key %q stands for earlier runs that wrote to %s: name that output, or choose another --key to read all input again",

@@ -25,7 +25,7 @@ import (
 func (b Bookmarks) storeAndSend(ctx context.Context, job *workpb.JobContext, a *processor.Attempt, in processor.Input) (err error) {
 	draft := job.GetPlan().GetBookmark()
 	unsent := &bookmarkpb.Unsent{Records: a.Reads[0].Records, Found: draft.GetFound(), Arrow: len(in.Parts) > 0 && in.Parts[0].Open == nil}
-	result := bookmark.Result{Unsent: unsent, LeftOut: job.GetLeftOut()}
+	result := bookmark.Result{Unsent: unsent, LeftOut: job.GetOmittedRecords()}
 	result.Changes, err = bookmarkChanges(ctx, a)
 	if err != nil {
 		return err

@@ -81,7 +81,7 @@ type layout struct {
 
 func layoutOf(r *roots.Roots, job *workpb.JobContext) layout {
 	files := job.GetSpec().GetSink().GetFiles()
-	name := CommitName(job.GetJobId(), job.GetRetry())
+	name := CommitName(job.GetJobId(), job.GetRetryNumber())
 	ifExists := modeOf(job)
 	// A job that replaces a stream must continue that stream's files, so it uses the stream's name.
 	if job.GetSpec().GetFollow() != nil {
@@ -91,7 +91,7 @@ func layoutOf(r *roots.Roots, job *workpb.JobContext) layout {
 	return layout{
 		path:             files.GetFolder(),
 		mode:             ifExists,
-		incomplete:       job.GetIncomplete(),
+		incomplete:       job.GetIsIncomplete(),
 		repair:           repairOf(job),
 		encoding:         job.GetPlan().GetFileEncoding(),
 		columns:          job.GetPlan().GetResultColumns(),

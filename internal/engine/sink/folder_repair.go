@@ -48,11 +48,11 @@ func repairOf(job *workpb.JobContext) repair {
 		return repair{}
 	}
 	r := repair{
-		id: job.GetJobId(), files: map[string]int64{}, replaces: job.GetRepair() == workpb.Repair_REPAIR_REPLACE,
-		mayFollow: job.GetRetriable() && job.GetRepair() != workpb.Repair_REPAIR_ADD, submitted: job.GetSubmittedUnixNanos(),
+		id: job.GetJobId(), files: map[string]int64{}, replaces: job.GetRepairMode() == workpb.RepairMode_REPAIR_MODE_REPLACE,
+		mayFollow: job.GetIsRetriable() && job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_ADD, submitted: job.GetSubmittedUnixNanos(),
 	}
-	for _, c := range job.GetCommits() {
-		r.files[CommitName(r.id, c.GetRetry())] = c.GetFiles()
+	for _, c := range job.GetEarlierCommits() {
+		r.files[CommitName(r.id, c.GetRetryNumber())] = c.GetFileCount()
 	}
 	return r
 }
@@ -71,7 +71,7 @@ func CommitName(id string, retry uint32) string {
 func modeOf(job *workpb.JobContext) mode {
 	m := mode(job.GetSpec().GetSink().GetFiles().GetIfExists())
 	addsByDefault := job.GetSpec().GetIncremental() && (m == needsEmpty || m == skipsExisting)
-	if addsByDefault || job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED && !m.shares() {
+	if addsByDefault || job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED && !m.shares() {
 		return appends
 	}
 	return m

@@ -281,8 +281,8 @@ func SenderOf(job *workpb.JobContext) string {
 		return PrefixOf(job)
 	// Leave the plan's marker out: a run that has lost the end of its log plans the same retry again, and must
 	// find the same committed offsets.
-	case job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED:
-		return fmt.Sprintf("%s-retry-%d", job.GetJobId(), job.GetRetry())
+	case job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED:
+		return fmt.Sprintf("%s-retry-%d", job.GetJobId(), job.GetRetryNumber())
 	}
 	return job.GetJobId() + "-" + job.GetPlan().GetSinkMarker() // add the marker, because job IDs can repeat over the years
 }

@@ -51,7 +51,7 @@ func written(t *testing.T, f Target, attempt, text string) *workpb.OutputFile {
 		t.Fatal(err)
 	}
 	files, err := filesOf(t, o)
-	if err != nil || len(files) != 1 || o.GetCount() != 1 || files[0].GetBytes() != int64(len(text)) {
+	if err != nil || len(files) != 1 || o.GetBatchCount() != 1 || files[0].GetBytes() != int64(len(text)) {
 		t.Fatalf("the output %v has %v, %v", o, files, err)
 	}
 	return files[0]

@@ -162,15 +162,15 @@ func (w *fileWriter) Finish() (*workpb.Output, error) {
 // OutputOf returns the inline output that describes an attempt's files to the commit. Each description is prefixed
 // with its length.
 func OutputOf(files ...*workpb.OutputFile) (*workpb.Output, error) {
-	out := &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_FILES, Count: 1}
+	out := &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_FILES, BatchCount: 1}
 	for _, file := range files {
 		encoded, err := proto.Marshal(file)
 		if err != nil {
 			return nil, err
 		}
-		out.Bytes, out.Data = out.GetBytes()+file.GetBytes(), output.Append(out.GetData(), protowire.AppendBytes(nil, encoded))
+		out.Bytes, out.InlineData = out.GetBytes()+file.GetBytes(), output.Append(out.GetInlineData(), protowire.AppendBytes(nil, encoded))
 	}
-	out.Data = output.Append(out.GetData())
+	out.InlineData = output.Append(out.GetInlineData())
 	return out, nil
 }
 

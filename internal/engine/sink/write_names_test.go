@@ -64,7 +64,7 @@ func TestEachInputHasItsFile(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if o, err := w.Finish(); o.GetCount() != 1 || err != nil {
+	if o, err := w.Finish(); o.GetBatchCount() != 1 || err != nil {
 		t.Fatalf("it left %v, %v", o, err)
 	}
 	if err := f.Place(t.Context(), listed(t, f, w.(namedWriter).info)); err != nil {

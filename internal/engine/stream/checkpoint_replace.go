@@ -21,7 +21,7 @@ import (
 // next lease takes over the sink, and catches up with the results that the old job has written meanwhile.
 
 // prepares reports whether this job is preparing to replace another job that is still running.
-func (d *driver) prepares() bool { return d.first && d.job.GetWriter() != "" }
+func (d *driver) prepares() bool { return d.first && d.job.GetWriterId() != "" }
 
 // stateDigest returns a digest of the steps that build a plan's state. Plans with equal digests build the same
 // state, so one can continue with the other's state.
@@ -130,7 +130,7 @@ func (d *driver) inherit(ctx context.Context, m *committedOffsets) error {
 		// and rounding it down would reopen that window.
 		if m.Window == d.Window {
 			to.Ended = m.Ended
-		} else if d.job.GetWriter() != "" { // only for a replacement; otherwise the planner adds this note
+		} else if d.job.GetWriterId() != "" { // only for a replacement; otherwise the planner adds this note
 			d.losses.tell(note.OtherWindows.New())
 		}
 		switch {
@@ -161,7 +161,7 @@ func (d *driver) inherit(ctx context.Context, m *committedOffsets) error {
 func (l *lease) takeOver() error {
 	before := l.Spec
 	l.Spec = l.specDigest()
-	if hasPredecessor := l.job.GetWriter() != "" || l.draft != nil && l.Epoch > 0; hasPredecessor && !l.SoleWriter {
+	if hasPredecessor := l.job.GetWriterId() != "" || l.draft != nil && l.Epoch > 0; hasPredecessor && !l.SoleWriter {
 		l.SoleWriter = true
 		if l.plan.GetChanges() && l.hasGroups() && l.Spec != before {
 			if err := l.kept.touchAll(l.ctx); err != nil {

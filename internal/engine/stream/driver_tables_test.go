@@ -65,7 +65,7 @@ func (s *teams) write(text string) {
 func (s *teams) plan() {
 	job := &workpb.JobContext{JobId: fmt.Sprint("job", s.jobs), Spec: &pb.JobSpec{Tables: map[string]string{"teams": s.path}}}
 	if s.jobs++; s.jobs > 1 {
-		job.Writer = "job0"
+		job.WriterId = "job0"
 	}
 	s.again = following(s, job, "SELECT team AS key, count(*) AS n FROM input JOIN teams ON key = k GROUP BY team", &pb.Follow{}, &s.from, stream.Deps{
 		Every:  3 * time.Second,

@@ -47,7 +47,7 @@ func (r *runs) next(query string, from sources.Source) string {
 	// Set a delay, so that pieces that arrive at the same virtual time go into one epoch.
 	job := &workpb.JobContext{JobId: fmt.Sprint("job", r.jobs), Spec: &pb.JobSpec{Delay: durationpb.New(time.Millisecond)}}
 	if r.jobs++; r.jobs > 1 {
-		job.Writer = "job0"
+		job.WriterId = "job0"
 	}
 	r.to.rows, r.to.random = nil, rand.New(rand.NewPCG(1, 1))
 	step := following(r.t, job, query, r.follow, from, stream.Deps{

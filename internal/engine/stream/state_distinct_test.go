@@ -109,7 +109,7 @@ func TestTotalsAfterDistinctSurviveAnUpdate(t *testing.T) {
 		p.untilWritten(to)
 	}
 	from.before = 0
-	for p = newPlayer(t, &workpb.JobContext{JobId: "next", Writer: "old"}, fmt.Sprintf(query, "ts"), lateBy(time.Second), from, from.log, to); !p.ended; {
+	for p = newPlayer(t, &workpb.JobContext{JobId: "next", WriterId: "old"}, fmt.Sprintf(query, "ts"), lateBy(time.Second), from, from.log, to); !p.ended; {
 		p.lease()
 	}
 	if last := to.rows[len(to.rows)-1]; last.N != 60 {

@@ -166,7 +166,7 @@ func TestKindsOfWindows(t *testing.T) {
 					p.untilWritten(to)
 				}
 				if from.before = 0; seed/2%2 == 1 {
-					p = newPlayer(t, &workpb.JobContext{JobId: "next", Writer: "old"}, queries[1-seed%2], lateBy(6*time.Second), from, from.log, to)
+					p = newPlayer(t, &workpb.JobContext{JobId: "next", WriterId: "old"}, queries[1-seed%2], lateBy(6*time.Second), from, from.log, to)
 				}
 				for !p.ended {
 					p.lease()

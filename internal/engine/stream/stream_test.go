@@ -144,7 +144,7 @@ func TestReplaced(t *testing.T) {
 			for range r.IntN(8) {
 				old.lease()
 			}
-			next := newPlayer(t, &workpb.JobContext{JobId: "next", Writer: "old"}, queries[r.IntN(2)], follow, from, from, to)
+			next := newPlayer(t, &workpb.JobContext{JobId: "next", WriterId: "old"}, queries[r.IntN(2)], follow, from, from, to)
 			if r.IntN(2) == 0 { // the new job starts from the old job's checkpoint
 				next.checkpoint = old.checkpoint
 			}
@@ -238,7 +238,7 @@ func TestAnUpdateTellsOfOtherWindows(t *testing.T) {
 		p := newPlayer(t, &workpb.JobContext{JobId: "old"}, fmt.Sprintf(query, 10, "*"), lateBy(time.Second), from, from.log, to)
 		p.untilWritten(to)
 		from.before = 0
-		for p = newPlayer(t, &workpb.JobContext{JobId: "next", Writer: "old"}, fmt.Sprintf(query, size, "ts"), lateBy(time.Second), from, from.log, to); !p.ended; {
+		for p = newPlayer(t, &workpb.JobContext{JobId: "next", WriterId: "old"}, fmt.Sprintf(query, size, "ts"), lateBy(time.Second), from, from.log, to); !p.ended; {
 			p.lease()
 		}
 		if told := note.OtherWindows.In(p.notes) != nil; told != want {

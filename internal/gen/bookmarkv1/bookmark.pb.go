@@ -353,13 +353,13 @@ type KeptJob struct {
 	Objects []string `protobuf:"bytes,2,rep,name=objects,proto3" json:"objects,omitempty"`
 	// The tag of the job's last commit.
 	Tag string `protobuf:"bytes,3,opt,name=tag,proto3" json:"tag,omitempty"`
-	// As in LeftOut. The next job that has work runs these items, and so ends this job's retries.
+	// As OmittedRecords.failed_item_bounds. The next job that has work runs these items, and so ends this job's retries.
 	FailedItems []int64 `protobuf:"varint,4,rep,packed,name=failed_items,json=failedItems,proto3" json:"failed_items,omitempty"`
-	// As in LeftOut.
+	// As in OmittedRecords.
 	OnlyTotals bool `protobuf:"varint,5,opt,name=only_totals,json=onlyTotals,proto3" json:"only_totals,omitempty"`
-	// As in LeftOut.
+	// As OmittedRecords.within_limit.
 	Allowed bool `protobuf:"varint,6,opt,name=allowed,proto3" json:"allowed,omitempty"`
-	// As in LeftOut.
+	// As OmittedRecords.has_unretriable.
 	Unretriable   bool `protobuf:"varint,7,opt,name=unretriable,proto3" json:"unretriable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -30,7 +30,7 @@ const (
 )
 
 // Fact is a durable change of the ledger's state. Times are in nanoseconds since 1970, on the
-// ledger's clock: see SkewSet.
+// ledger's clock: see ClockSkewSet.
 type Fact struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Each message below describes its change.
@@ -43,25 +43,25 @@ type Fact struct {
 	//	*Fact_CordonSet
 	//	*Fact_JobAdded
 	//	*Fact_PauseSet
-	//	*Fact_HandedOut
+	//	*Fact_LeaseHighWaterSet
 	//	*Fact_RangeDone
 	//	*Fact_RangeFailed
-	//	*Fact_RangePacked
+	//	*Fact_OutputsPacked
 	//	*Fact_ResultRead
 	//	*Fact_JobEnded
 	//	*Fact_JobForgotten
 	//	*Fact_KeysDropped
 	//	*Fact_FilesUploaded
 	//	*Fact_RangeSplit
-	//	*Fact_LettersDropped
+	//	*Fact_DeadLettersDropped
 	//	*Fact_JobReopened
 	//	*Fact_BanSet
 	//	*Fact_JobRestarted
-	//	*Fact_ReadingSet
-	//	*Fact_SkewSet
+	//	*Fact_HasReadersSet
+	//	*Fact_ClockSkewSet
 	//	*Fact_RangeCrashed
 	//	*Fact_RangeStarted
-	//	*Fact_JobDropped
+	//	*Fact_JobProgressDropped
 	//	*Fact_LeaseLost
 	//	*Fact_LivenessSet
 	Change        isFact_Change `protobuf_oneof:"change"`
@@ -160,10 +160,10 @@ func (x *Fact) GetPauseSet() *PauseSet {
 	return nil
 }
 
-func (x *Fact) GetHandedOut() *HandedOut {
+func (x *Fact) GetLeaseHighWaterSet() *LeaseHighWaterSet {
 	if x != nil {
-		if x, ok := x.Change.(*Fact_HandedOut); ok {
-			return x.HandedOut
+		if x, ok := x.Change.(*Fact_LeaseHighWaterSet); ok {
+			return x.LeaseHighWaterSet
 		}
 	}
 	return nil
@@ -187,10 +187,10 @@ func (x *Fact) GetRangeFailed() *RangeFailed {
 	return nil
 }
 
-func (x *Fact) GetRangePacked() *RangePacked {
+func (x *Fact) GetOutputsPacked() *OutputsPacked {
 	if x != nil {
-		if x, ok := x.Change.(*Fact_RangePacked); ok {
-			return x.RangePacked
+		if x, ok := x.Change.(*Fact_OutputsPacked); ok {
+			return x.OutputsPacked
 		}
 	}
 	return nil
@@ -250,10 +250,10 @@ func (x *Fact) GetRangeSplit() *RangeSplit {
 	return nil
 }
 
-func (x *Fact) GetLettersDropped() *LettersDropped {
+func (x *Fact) GetDeadLettersDropped() *DeadLettersDropped {
 	if x != nil {
-		if x, ok := x.Change.(*Fact_LettersDropped); ok {
-			return x.LettersDropped
+		if x, ok := x.Change.(*Fact_DeadLettersDropped); ok {
+			return x.DeadLettersDropped
 		}
 	}
 	return nil
@@ -286,19 +286,19 @@ func (x *Fact) GetJobRestarted() *JobRestarted {
 	return nil
 }
 
-func (x *Fact) GetReadingSet() *ReadingSet {
+func (x *Fact) GetHasReadersSet() *HasReadersSet {
 	if x != nil {
-		if x, ok := x.Change.(*Fact_ReadingSet); ok {
-			return x.ReadingSet
+		if x, ok := x.Change.(*Fact_HasReadersSet); ok {
+			return x.HasReadersSet
 		}
 	}
 	return nil
 }
 
-func (x *Fact) GetSkewSet() *SkewSet {
+func (x *Fact) GetClockSkewSet() *ClockSkewSet {
 	if x != nil {
-		if x, ok := x.Change.(*Fact_SkewSet); ok {
-			return x.SkewSet
+		if x, ok := x.Change.(*Fact_ClockSkewSet); ok {
+			return x.ClockSkewSet
 		}
 	}
 	return nil
@@ -322,10 +322,10 @@ func (x *Fact) GetRangeStarted() *RangeStarted {
 	return nil
 }
 
-func (x *Fact) GetJobDropped() *JobDropped {
+func (x *Fact) GetJobProgressDropped() *JobProgressDropped {
 	if x != nil {
-		if x, ok := x.Change.(*Fact_JobDropped); ok {
-			return x.JobDropped
+		if x, ok := x.Change.(*Fact_JobProgressDropped); ok {
+			return x.JobProgressDropped
 		}
 	}
 	return nil
@@ -377,8 +377,8 @@ type Fact_PauseSet struct {
 	PauseSet *PauseSet `protobuf:"bytes,6,opt,name=pause_set,json=pauseSet,oneof"`
 }
 
-type Fact_HandedOut struct {
-	HandedOut *HandedOut `protobuf:"bytes,7,opt,name=handed_out,json=handedOut,oneof"`
+type Fact_LeaseHighWaterSet struct {
+	LeaseHighWaterSet *LeaseHighWaterSet `protobuf:"bytes,7,opt,name=lease_high_water_set,json=leaseHighWaterSet,oneof"`
 }
 
 type Fact_RangeDone struct {
@@ -389,8 +389,8 @@ type Fact_RangeFailed struct {
 	RangeFailed *RangeFailed `protobuf:"bytes,9,opt,name=range_failed,json=rangeFailed,oneof"`
 }
 
-type Fact_RangePacked struct {
-	RangePacked *RangePacked `protobuf:"bytes,10,opt,name=range_packed,json=rangePacked,oneof"`
+type Fact_OutputsPacked struct {
+	OutputsPacked *OutputsPacked `protobuf:"bytes,10,opt,name=outputs_packed,json=outputsPacked,oneof"`
 }
 
 type Fact_ResultRead struct {
@@ -417,8 +417,8 @@ type Fact_RangeSplit struct {
 	RangeSplit *RangeSplit `protobuf:"bytes,16,opt,name=range_split,json=rangeSplit,oneof"`
 }
 
-type Fact_LettersDropped struct {
-	LettersDropped *LettersDropped `protobuf:"bytes,17,opt,name=letters_dropped,json=lettersDropped,oneof"`
+type Fact_DeadLettersDropped struct {
+	DeadLettersDropped *DeadLettersDropped `protobuf:"bytes,17,opt,name=dead_letters_dropped,json=deadLettersDropped,oneof"`
 }
 
 type Fact_JobReopened struct {
@@ -433,12 +433,12 @@ type Fact_JobRestarted struct {
 	JobRestarted *JobRestarted `protobuf:"bytes,20,opt,name=job_restarted,json=jobRestarted,oneof"`
 }
 
-type Fact_ReadingSet struct {
-	ReadingSet *ReadingSet `protobuf:"bytes,21,opt,name=reading_set,json=readingSet,oneof"`
+type Fact_HasReadersSet struct {
+	HasReadersSet *HasReadersSet `protobuf:"bytes,21,opt,name=has_readers_set,json=hasReadersSet,oneof"`
 }
 
-type Fact_SkewSet struct {
-	SkewSet *SkewSet `protobuf:"bytes,22,opt,name=skew_set,json=skewSet,oneof"`
+type Fact_ClockSkewSet struct {
+	ClockSkewSet *ClockSkewSet `protobuf:"bytes,22,opt,name=clock_skew_set,json=clockSkewSet,oneof"`
 }
 
 type Fact_RangeCrashed struct {
@@ -449,8 +449,8 @@ type Fact_RangeStarted struct {
 	RangeStarted *RangeStarted `protobuf:"bytes,24,opt,name=range_started,json=rangeStarted,oneof"`
 }
 
-type Fact_JobDropped struct {
-	JobDropped *JobDropped `protobuf:"bytes,25,opt,name=job_dropped,json=jobDropped,oneof"`
+type Fact_JobProgressDropped struct {
+	JobProgressDropped *JobProgressDropped `protobuf:"bytes,25,opt,name=job_progress_dropped,json=jobProgressDropped,oneof"`
 }
 
 type Fact_LeaseLost struct {
@@ -473,13 +473,13 @@ func (*Fact_JobAdded) isFact_Change() {}
 
 func (*Fact_PauseSet) isFact_Change() {}
 
-func (*Fact_HandedOut) isFact_Change() {}
+func (*Fact_LeaseHighWaterSet) isFact_Change() {}
 
 func (*Fact_RangeDone) isFact_Change() {}
 
 func (*Fact_RangeFailed) isFact_Change() {}
 
-func (*Fact_RangePacked) isFact_Change() {}
+func (*Fact_OutputsPacked) isFact_Change() {}
 
 func (*Fact_ResultRead) isFact_Change() {}
 
@@ -493,7 +493,7 @@ func (*Fact_FilesUploaded) isFact_Change() {}
 
 func (*Fact_RangeSplit) isFact_Change() {}
 
-func (*Fact_LettersDropped) isFact_Change() {}
+func (*Fact_DeadLettersDropped) isFact_Change() {}
 
 func (*Fact_JobReopened) isFact_Change() {}
 
@@ -501,15 +501,15 @@ func (*Fact_BanSet) isFact_Change() {}
 
 func (*Fact_JobRestarted) isFact_Change() {}
 
-func (*Fact_ReadingSet) isFact_Change() {}
+func (*Fact_HasReadersSet) isFact_Change() {}
 
-func (*Fact_SkewSet) isFact_Change() {}
+func (*Fact_ClockSkewSet) isFact_Change() {}
 
 func (*Fact_RangeCrashed) isFact_Change() {}
 
 func (*Fact_RangeStarted) isFact_Change() {}
 
-func (*Fact_JobDropped) isFact_Change() {}
+func (*Fact_JobProgressDropped) isFact_Change() {}
 
 func (*Fact_LeaseLost) isFact_Change() {}
 
@@ -565,9 +565,9 @@ type WorkerJoined struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Worker string                 `protobuf:"bytes,1,opt,name=worker" json:"worker,omitempty"`
 	// The name in the worker's certificate; empty without TLS.
-	Certificate   string `protobuf:"bytes,2,opt,name=certificate" json:"certificate,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	CertificateName string `protobuf:"bytes,2,opt,name=certificate_name,json=certificateName" json:"certificate_name,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *WorkerJoined) Reset() {
@@ -607,9 +607,9 @@ func (x *WorkerJoined) GetWorker() string {
 	return ""
 }
 
-func (x *WorkerJoined) GetCertificate() string {
+func (x *WorkerJoined) GetCertificateName() string {
 	if x != nil {
-		return x.Certificate
+		return x.CertificateName
 	}
 	return ""
 }
@@ -825,17 +825,17 @@ type JobAdded struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	At    int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
 	// The key that makes the submission idempotent; empty for none.
-	Key      string    `protobuf:"bytes,2,opt,name=key" json:"key,omitempty"`
-	Settings *Settings `protobuf:"bytes,3,opt,name=settings" json:"settings,omitempty"`
+	Key      string       `protobuf:"bytes,2,opt,name=key" json:"key,omitempty"`
+	Settings *JobSettings `protobuf:"bytes,3,opt,name=settings" json:"settings,omitempty"`
 	// The JobSpec. It stays encoded, because the ledger only passes it on.
 	Spec     []byte `protobuf:"bytes,4,opt,name=spec" json:"spec,omitempty"`
 	PlanOnly bool   `protobuf:"varint,5,opt,name=plan_only,json=planOnly" json:"plan_only,omitempty"`
 	// The files that the client will upload, as an encoded JobContext.
 	Uploads []byte `protobuf:"bytes,6,opt,name=uploads" json:"uploads,omitempty"`
 	// The client made up the key, only to repeat its call.
-	TemporaryKey  bool `protobuf:"varint,7,opt,name=temporary_key,json=temporaryKey" json:"temporary_key,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	IsTemporaryKey bool `protobuf:"varint,7,opt,name=is_temporary_key,json=isTemporaryKey" json:"is_temporary_key,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *JobAdded) Reset() {
@@ -882,7 +882,7 @@ func (x *JobAdded) GetKey() string {
 	return ""
 }
 
-func (x *JobAdded) GetSettings() *Settings {
+func (x *JobAdded) GetSettings() *JobSettings {
 	if x != nil {
 		return x.Settings
 	}
@@ -910,22 +910,22 @@ func (x *JobAdded) GetUploads() []byte {
 	return nil
 }
 
-func (x *JobAdded) GetTemporaryKey() bool {
+func (x *JobAdded) GetIsTemporaryKey() bool {
 	if x != nil {
-		return x.TemporaryKey
+		return x.IsTemporaryKey
 	}
 	return false
 }
 
-// Settings are the options of a submission that the ledger needs, with their defaults applied.
-type Settings struct {
+// JobSettings are the options of a submission that the ledger needs, with their defaults applied.
+type JobSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A job of higher priority is served first.
 	Priority int32 `protobuf:"varint,1,opt,name=priority" json:"priority,omitempty"`
 	// The job's share against jobs of the same priority; 0 means 1.
 	Weight float64 `protobuf:"fixed64,2,opt,name=weight" json:"weight,omitempty"`
 	// The time from submission before the source is cut.
-	Delay *durationpb.Duration `protobuf:"bytes,3,opt,name=delay" json:"delay,omitempty"`
+	StartDelay *durationpb.Duration `protobuf:"bytes,3,opt,name=start_delay,json=startDelay" json:"start_delay,omitempty"`
 	// The job's limits, as submitted.
 	Limits *millracev1.Limits `protobuf:"bytes,4,opt,name=limits" json:"limits,omitempty"`
 	// The target time from which the wanted slots are computed, on the wall clock; 0 for none.
@@ -935,39 +935,39 @@ type Settings struct {
 	// As in JobSpec.
 	Speculate *bool `protobuf:"varint,7,opt,name=speculate" json:"speculate,omitempty"`
 	// How many bad records the whole job may dead-letter: Limits.max_bad, parsed.
-	MaxBad *Allowance `protobuf:"bytes,8,opt,name=max_bad,json=maxBad" json:"max_bad,omitempty"`
+	MaxBad *BadRecordLimit `protobuf:"bytes,8,opt,name=max_bad,json=maxBad" json:"max_bad,omitempty"`
 	// The job's owner, whose quota applies. The empty name is a user too.
 	User string `protobuf:"bytes,9,opt,name=user" json:"user,omitempty"`
 	// The groups that share the job.
 	Groups []string `protobuf:"bytes,10,rep,name=groups" json:"groups,omitempty"`
 	// The result is read once while the job runs, and is deleted as it is read.
-	Once bool `protobuf:"varint,11,opt,name=once" json:"once,omitempty"`
-	// As in Sink. It implies `once`.
+	ReadOnce bool `protobuf:"varint,11,opt,name=read_once,json=readOnce" json:"read_once,omitempty"`
+	// As in Sink. It implies `read_once`.
 	Unordered bool `protobuf:"varint,240,opt,name=unordered" json:"unordered,omitempty"`
 	// The job has no side effects, so it may start again with wider column types.
-	Restartable bool `protobuf:"varint,12,opt,name=restartable" json:"restartable,omitempty"`
+	IsRestartable bool `protobuf:"varint,12,opt,name=is_restartable,json=isRestartable" json:"is_restartable,omitempty"`
 	// The reader of a read-once result can discard the rows that it has read.
-	Rereads bool `protobuf:"varint,13,opt,name=rereads" json:"rereads,omitempty"`
+	CanReread bool `protobuf:"varint,13,opt,name=can_reread,json=canReread" json:"can_reread,omitempty"`
 	// As in ClientOptions.
 	ReplacesFile bool `protobuf:"varint,230,opt,name=replaces_file,json=replacesFile" json:"replaces_file,omitempty"`
 	// The job follows an input that never ends.
-	Stream bool `protobuf:"varint,14,opt,name=stream" json:"stream,omitempty"`
+	IsStream bool `protobuf:"varint,14,opt,name=is_stream,json=isStream" json:"is_stream,omitempty"`
 	// How long the ended job and its result are kept. Default: the coordinator's setting.
-	KeepFor *durationpb.Duration `protobuf:"bytes,15,opt,name=keep_for,json=keepFor" json:"keep_for,omitempty"`
-	// The labels that a worker needs to run any lease of the job.
-	Labels map[string]string `protobuf:"bytes,16,rep,name=labels" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Retention *durationpb.Duration `protobuf:"bytes,15,opt,name=retention" json:"retention,omitempty"`
+	// A worker needs these to run any lease of the job.
+	RequiredLabels map[string]string `protobuf:"bytes,16,rep,name=required_labels,json=requiredLabels" json:"required_labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The processors that planning needs.
-	Requires []string `protobuf:"bytes,17,rep,name=requires" json:"requires,omitempty"`
+	PlanningProcessors []string `protobuf:"bytes,17,rep,name=planning_processors,json=planningProcessors" json:"planning_processors,omitempty"`
 	// The job that this one takes over once its first batch is done; 0 for none.
-	Replaces uint64 `protobuf:"varint,18,opt,name=replaces" json:"replaces,omitempty"`
-	// The first job in that chain of replacements; 0 for none.
-	Writer uint64 `protobuf:"varint,19,opt,name=writer" json:"writer,omitempty"`
+	ReplacedJob uint64 `protobuf:"varint,18,opt,name=replaced_job,json=replacedJob" json:"replaced_job,omitempty"`
+	// The first job in that chain of replacements, under whose ID the stream writes; 0 for none.
+	WriterJob uint64 `protobuf:"varint,19,opt,name=writer_job,json=writerJob" json:"writer_job,omitempty"`
 	// Set if the large fields of the spec and the list of uploads are in the store.
-	Overflow *StoredSpec `protobuf:"bytes,20,opt,name=overflow" json:"overflow,omitempty"`
-	// With `once`: the result is deleted only when it exceeds this size. Until then the job can be retried.
+	SpecOverflow *StoredSpec `protobuf:"bytes,20,opt,name=spec_overflow,json=specOverflow" json:"spec_overflow,omitempty"`
+	// With `read_once`: the result is deleted only when it exceeds this size. Until then the job can be retried.
 	RetainBytes int64 `protobuf:"varint,30,opt,name=retain_bytes,json=retainBytes" json:"retain_bytes,omitempty"`
 	// The title of a job without a name. Lists can't take it from a spec that is in the store.
-	Summary string `protobuf:"bytes,31,opt,name=summary" json:"summary,omitempty"`
+	DefaultTitle string `protobuf:"bytes,31,opt,name=default_title,json=defaultTitle" json:"default_title,omitempty"`
 	// It serves the job's key, and finds stale retries.
 	Identity *workv1.JobIdentity `protobuf:"bytes,32,opt,name=identity" json:"identity,omitempty"`
 	// The limits that shaped the job's plan, if a retry has changed the job since. Later planning gets these, so
@@ -978,13 +978,13 @@ type Settings struct {
 	// The job had variables, which were removed from its spec when it was complete.
 	VariablesForgotten bool `protobuf:"varint,35,opt,name=variables_forgotten,json=variablesForgotten" json:"variables_forgotten,omitempty"`
 	// The unfinished job of the same bookmark that this one has continued, and waits for; 0 for none.
-	Earlier uint64 `protobuf:"varint,36,opt,name=earlier" json:"earlier,omitempty"`
+	ContinuedJob uint64 `protobuf:"varint,36,opt,name=continued_job,json=continuedJob" json:"continued_job,omitempty"`
 	// The limits that hold for each stage of the spec, counting the stages of rounds. Empty if it has only queries.
 	StepLimits []*millracev1.StepLimits `protobuf:"bytes,210,rep,name=step_limits,json=stepLimits" json:"step_limits,omitempty"`
 	// As in JobContext. It is set together with planned_limits.
 	PlannedStepLimits []*millracev1.StepLimits `protobuf:"bytes,211,rep,name=planned_step_limits,json=plannedStepLimits" json:"planned_step_limits,omitempty"`
 	// As in ClientOptions. A retry that changes the job clears it, because the code may have changed.
-	PlainFunctions bool `protobuf:"varint,940,opt,name=plain_functions,json=plainFunctions" json:"plain_functions,omitempty"`
+	NoAsyncFunctions bool `protobuf:"varint,940,opt,name=no_async_functions,json=noAsyncFunctions" json:"no_async_functions,omitempty"`
 	// The ID of the keyed submission or the retry that last started the job; empty for none.
 	RequestId string `protobuf:"bytes,37,opt,name=request_id,json=requestId" json:"request_id,omitempty"`
 	// A hash of the request that last started the job; 0 if it is unknown.
@@ -993,20 +993,20 @@ type Settings struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Settings) Reset() {
-	*x = Settings{}
+func (x *JobSettings) Reset() {
+	*x = JobSettings{}
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Settings) String() string {
+func (x *JobSettings) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Settings) ProtoMessage() {}
+func (*JobSettings) ProtoMessage() {}
 
-func (x *Settings) ProtoReflect() protoreflect.Message {
+func (x *JobSettings) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1018,273 +1018,273 @@ func (x *Settings) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Settings.ProtoReflect.Descriptor instead.
-func (*Settings) Descriptor() ([]byte, []int) {
+// Deprecated: Use JobSettings.ProtoReflect.Descriptor instead.
+func (*JobSettings) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{8}
 }
 
-func (x *Settings) GetPriority() int32 {
+func (x *JobSettings) GetPriority() int32 {
 	if x != nil {
 		return x.Priority
 	}
 	return 0
 }
 
-func (x *Settings) GetWeight() float64 {
+func (x *JobSettings) GetWeight() float64 {
 	if x != nil {
 		return x.Weight
 	}
 	return 0
 }
 
-func (x *Settings) GetDelay() *durationpb.Duration {
+func (x *JobSettings) GetStartDelay() *durationpb.Duration {
 	if x != nil {
-		return x.Delay
+		return x.StartDelay
 	}
 	return nil
 }
 
-func (x *Settings) GetLimits() *millracev1.Limits {
+func (x *JobSettings) GetLimits() *millracev1.Limits {
 	if x != nil {
 		return x.Limits
 	}
 	return nil
 }
 
-func (x *Settings) GetFinishBy() int64 {
+func (x *JobSettings) GetFinishBy() int64 {
 	if x != nil {
 		return x.FinishBy
 	}
 	return 0
 }
 
-func (x *Settings) GetMaxAttempts() uint32 {
+func (x *JobSettings) GetMaxAttempts() uint32 {
 	if x != nil {
 		return x.MaxAttempts
 	}
 	return 0
 }
 
-func (x *Settings) GetSpeculate() bool {
+func (x *JobSettings) GetSpeculate() bool {
 	if x != nil && x.Speculate != nil {
 		return *x.Speculate
 	}
 	return false
 }
 
-func (x *Settings) GetMaxBad() *Allowance {
+func (x *JobSettings) GetMaxBad() *BadRecordLimit {
 	if x != nil {
 		return x.MaxBad
 	}
 	return nil
 }
 
-func (x *Settings) GetUser() string {
+func (x *JobSettings) GetUser() string {
 	if x != nil {
 		return x.User
 	}
 	return ""
 }
 
-func (x *Settings) GetGroups() []string {
+func (x *JobSettings) GetGroups() []string {
 	if x != nil {
 		return x.Groups
 	}
 	return nil
 }
 
-func (x *Settings) GetOnce() bool {
+func (x *JobSettings) GetReadOnce() bool {
 	if x != nil {
-		return x.Once
+		return x.ReadOnce
 	}
 	return false
 }
 
-func (x *Settings) GetUnordered() bool {
+func (x *JobSettings) GetUnordered() bool {
 	if x != nil {
 		return x.Unordered
 	}
 	return false
 }
 
-func (x *Settings) GetRestartable() bool {
+func (x *JobSettings) GetIsRestartable() bool {
 	if x != nil {
-		return x.Restartable
+		return x.IsRestartable
 	}
 	return false
 }
 
-func (x *Settings) GetRereads() bool {
+func (x *JobSettings) GetCanReread() bool {
 	if x != nil {
-		return x.Rereads
+		return x.CanReread
 	}
 	return false
 }
 
-func (x *Settings) GetReplacesFile() bool {
+func (x *JobSettings) GetReplacesFile() bool {
 	if x != nil {
 		return x.ReplacesFile
 	}
 	return false
 }
 
-func (x *Settings) GetStream() bool {
+func (x *JobSettings) GetIsStream() bool {
 	if x != nil {
-		return x.Stream
+		return x.IsStream
 	}
 	return false
 }
 
-func (x *Settings) GetKeepFor() *durationpb.Duration {
+func (x *JobSettings) GetRetention() *durationpb.Duration {
 	if x != nil {
-		return x.KeepFor
+		return x.Retention
 	}
 	return nil
 }
 
-func (x *Settings) GetLabels() map[string]string {
+func (x *JobSettings) GetRequiredLabels() map[string]string {
 	if x != nil {
-		return x.Labels
+		return x.RequiredLabels
 	}
 	return nil
 }
 
-func (x *Settings) GetRequires() []string {
+func (x *JobSettings) GetPlanningProcessors() []string {
 	if x != nil {
-		return x.Requires
+		return x.PlanningProcessors
 	}
 	return nil
 }
 
-func (x *Settings) GetReplaces() uint64 {
+func (x *JobSettings) GetReplacedJob() uint64 {
 	if x != nil {
-		return x.Replaces
+		return x.ReplacedJob
 	}
 	return 0
 }
 
-func (x *Settings) GetWriter() uint64 {
+func (x *JobSettings) GetWriterJob() uint64 {
 	if x != nil {
-		return x.Writer
+		return x.WriterJob
 	}
 	return 0
 }
 
-func (x *Settings) GetOverflow() *StoredSpec {
+func (x *JobSettings) GetSpecOverflow() *StoredSpec {
 	if x != nil {
-		return x.Overflow
+		return x.SpecOverflow
 	}
 	return nil
 }
 
-func (x *Settings) GetRetainBytes() int64 {
+func (x *JobSettings) GetRetainBytes() int64 {
 	if x != nil {
 		return x.RetainBytes
 	}
 	return 0
 }
 
-func (x *Settings) GetSummary() string {
+func (x *JobSettings) GetDefaultTitle() string {
 	if x != nil {
-		return x.Summary
+		return x.DefaultTitle
 	}
 	return ""
 }
 
-func (x *Settings) GetIdentity() *workv1.JobIdentity {
+func (x *JobSettings) GetIdentity() *workv1.JobIdentity {
 	if x != nil {
 		return x.Identity
 	}
 	return nil
 }
 
-func (x *Settings) GetPlannedLimits() *millracev1.Limits {
+func (x *JobSettings) GetPlannedLimits() *millracev1.Limits {
 	if x != nil {
 		return x.PlannedLimits
 	}
 	return nil
 }
 
-func (x *Settings) GetFormerSecrets() []string {
+func (x *JobSettings) GetFormerSecrets() []string {
 	if x != nil {
 		return x.FormerSecrets
 	}
 	return nil
 }
 
-func (x *Settings) GetVariablesForgotten() bool {
+func (x *JobSettings) GetVariablesForgotten() bool {
 	if x != nil {
 		return x.VariablesForgotten
 	}
 	return false
 }
 
-func (x *Settings) GetEarlier() uint64 {
+func (x *JobSettings) GetContinuedJob() uint64 {
 	if x != nil {
-		return x.Earlier
+		return x.ContinuedJob
 	}
 	return 0
 }
 
-func (x *Settings) GetStepLimits() []*millracev1.StepLimits {
+func (x *JobSettings) GetStepLimits() []*millracev1.StepLimits {
 	if x != nil {
 		return x.StepLimits
 	}
 	return nil
 }
 
-func (x *Settings) GetPlannedStepLimits() []*millracev1.StepLimits {
+func (x *JobSettings) GetPlannedStepLimits() []*millracev1.StepLimits {
 	if x != nil {
 		return x.PlannedStepLimits
 	}
 	return nil
 }
 
-func (x *Settings) GetPlainFunctions() bool {
+func (x *JobSettings) GetNoAsyncFunctions() bool {
 	if x != nil {
-		return x.PlainFunctions
+		return x.NoAsyncFunctions
 	}
 	return false
 }
 
-func (x *Settings) GetRequestId() string {
+func (x *JobSettings) GetRequestId() string {
 	if x != nil {
 		return x.RequestId
 	}
 	return ""
 }
 
-func (x *Settings) GetRequestHash() uint64 {
+func (x *JobSettings) GetRequestHash() uint64 {
 	if x != nil {
 		return x.RequestHash
 	}
 	return 0
 }
 
-// Allowance is a number of records, or a share of all.
-type Allowance struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Records uint64                 `protobuf:"varint,1,opt,name=records" json:"records,omitempty"`
-	// Up to 1. If it is 0, `records` applies.
-	Share         float64 `protobuf:"fixed64,2,opt,name=share" json:"share,omitempty"`
+// BadRecordLimit is a number of records, or a fraction of all.
+type BadRecordLimit struct {
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	MaxRecords uint64                 `protobuf:"varint,1,opt,name=max_records,json=maxRecords" json:"max_records,omitempty"`
+	// Up to 1. If it is 0, `max_records` applies.
+	Fraction      float64 `protobuf:"fixed64,2,opt,name=fraction" json:"fraction,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Allowance) Reset() {
-	*x = Allowance{}
+func (x *BadRecordLimit) Reset() {
+	*x = BadRecordLimit{}
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Allowance) String() string {
+func (x *BadRecordLimit) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Allowance) ProtoMessage() {}
+func (*BadRecordLimit) ProtoMessage() {}
 
-func (x *Allowance) ProtoReflect() protoreflect.Message {
+func (x *BadRecordLimit) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1296,21 +1296,21 @@ func (x *Allowance) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Allowance.ProtoReflect.Descriptor instead.
-func (*Allowance) Descriptor() ([]byte, []int) {
+// Deprecated: Use BadRecordLimit.ProtoReflect.Descriptor instead.
+func (*BadRecordLimit) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{9}
 }
 
-func (x *Allowance) GetRecords() uint64 {
+func (x *BadRecordLimit) GetMaxRecords() uint64 {
 	if x != nil {
-		return x.Records
+		return x.MaxRecords
 	}
 	return 0
 }
 
-func (x *Allowance) GetShare() float64 {
+func (x *BadRecordLimit) GetFraction() float64 {
 	if x != nil {
-		return x.Share
+		return x.Fraction
 	}
 	return 0
 }
@@ -1483,28 +1483,28 @@ func (x *PauseSet) GetAt() int64 {
 	return 0
 }
 
-// HandedOut: leases of a stage may be granted up to the end of a range.
-type HandedOut struct {
+// LeaseHighWaterSet: leases of a stage may be granted up to the end of a range.
+type LeaseHighWaterSet struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Range         *millracev1.Range      `protobuf:"bytes,1,opt,name=range" json:"range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *HandedOut) Reset() {
-	*x = HandedOut{}
+func (x *LeaseHighWaterSet) Reset() {
+	*x = LeaseHighWaterSet{}
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HandedOut) String() string {
+func (x *LeaseHighWaterSet) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HandedOut) ProtoMessage() {}
+func (*LeaseHighWaterSet) ProtoMessage() {}
 
-func (x *HandedOut) ProtoReflect() protoreflect.Message {
+func (x *LeaseHighWaterSet) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1516,12 +1516,12 @@ func (x *HandedOut) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HandedOut.ProtoReflect.Descriptor instead.
-func (*HandedOut) Descriptor() ([]byte, []int) {
+// Deprecated: Use LeaseHighWaterSet.ProtoReflect.Descriptor instead.
+func (*LeaseHighWaterSet) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{13}
 }
 
-func (x *HandedOut) GetRange() *millracev1.Range {
+func (x *LeaseHighWaterSet) GetRange() *millracev1.Range {
 	if x != nil {
 		return x.Range
 	}
@@ -1538,17 +1538,17 @@ type RangeDone struct {
 	Output   *workv1.Output         `protobuf:"bytes,4,opt,name=output" json:"output,omitempty"`
 	Counters *millracev1.Counters   `protobuf:"bytes,5,opt,name=counters" json:"counters,omitempty"`
 	Elapsed  *durationpb.Duration   `protobuf:"bytes,6,opt,name=elapsed" json:"elapsed,omitempty"`
-	// The worker's report on the first records that it dead-lettered. `letters` holds all of them.
-	Skips   *millracev1.Failure `protobuf:"bytes,7,opt,name=skips" json:"skips,omitempty"`
-	Letters *workv1.Output      `protobuf:"bytes,8,opt,name=letters" json:"letters,omitempty"`
+	// The worker's report on the first records that it dead-lettered. `dead_letters` holds all of them.
+	BadRecordReport *millracev1.Failure `protobuf:"bytes,7,opt,name=bad_record_report,json=badRecordReport" json:"bad_record_report,omitempty"`
+	DeadLetters     *workv1.Output      `protobuf:"bytes,8,opt,name=dead_letters,json=deadLetters" json:"dead_letters,omitempty"`
 	// The job's slot time since it was last logged.
-	Time *millracev1.SlotTime `protobuf:"bytes,9,opt,name=time" json:"time,omitempty"`
+	SlotTime *millracev1.SlotTime `protobuf:"bytes,9,opt,name=slot_time,json=slotTime" json:"slot_time,omitempty"`
 	// The result of a planning lease, or the new later stages of a stage that replans.
 	Plan *workv1.Plan `protobuf:"bytes,10,opt,name=plan" json:"plan,omitempty"`
 	// The stage, or its iteration, ends with this range.
-	Last bool `protobuf:"varint,11,opt,name=last" json:"last,omitempty"`
+	IsLast bool `protobuf:"varint,11,opt,name=is_last,json=isLast" json:"is_last,omitempty"`
 	// If this range completes its stage, the job ends in this way, and no later stage starts.
-	EndsJob *JobEnded `protobuf:"bytes,230,opt,name=ends_job,json=endsJob" json:"ends_job,omitempty"`
+	JobEnd *JobEnded `protobuf:"bytes,230,opt,name=job_end,json=jobEnd" json:"job_end,omitempty"`
 	// As in Outcome.
 	CallRetries   uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries" json:"call_retries,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1627,23 +1627,23 @@ func (x *RangeDone) GetElapsed() *durationpb.Duration {
 	return nil
 }
 
-func (x *RangeDone) GetSkips() *millracev1.Failure {
+func (x *RangeDone) GetBadRecordReport() *millracev1.Failure {
 	if x != nil {
-		return x.Skips
+		return x.BadRecordReport
 	}
 	return nil
 }
 
-func (x *RangeDone) GetLetters() *workv1.Output {
+func (x *RangeDone) GetDeadLetters() *workv1.Output {
 	if x != nil {
-		return x.Letters
+		return x.DeadLetters
 	}
 	return nil
 }
 
-func (x *RangeDone) GetTime() *millracev1.SlotTime {
+func (x *RangeDone) GetSlotTime() *millracev1.SlotTime {
 	if x != nil {
-		return x.Time
+		return x.SlotTime
 	}
 	return nil
 }
@@ -1655,16 +1655,16 @@ func (x *RangeDone) GetPlan() *workv1.Plan {
 	return nil
 }
 
-func (x *RangeDone) GetLast() bool {
+func (x *RangeDone) GetIsLast() bool {
 	if x != nil {
-		return x.Last
+		return x.IsLast
 	}
 	return false
 }
 
-func (x *RangeDone) GetEndsJob() *JobEnded {
+func (x *RangeDone) GetJobEnd() *JobEnded {
 	if x != nil {
-		return x.EndsJob
+		return x.JobEnd
 	}
 	return nil
 }
@@ -1689,11 +1689,11 @@ type RangeFailed struct {
 	UsesAttempt bool `protobuf:"varint,5,opt,name=uses_attempt,json=usesAttempt" json:"uses_attempt,omitempty"`
 	// The range is one record, which has failed in all its calls. Unless `uses_attempt` is set, it gets one
 	// extra attempt.
-	Call bool `protobuf:"varint,6,opt,name=call" json:"call,omitempty"`
+	ItemRetriesExhausted bool `protobuf:"varint,6,opt,name=item_retries_exhausted,json=itemRetriesExhausted" json:"item_retries_exhausted,omitempty"`
 	// If the range gets an extra attempt: the host that this attempt should avoid.
-	Host string `protobuf:"bytes,7,opt,name=host" json:"host,omitempty"`
+	HostToAvoid string `protobuf:"bytes,7,opt,name=host_to_avoid,json=hostToAvoid" json:"host_to_avoid,omitempty"`
 	// The range is one record, which waits for this retry.
-	Postponed *workv1.PostponedRetry `protobuf:"bytes,240,opt,name=postponed" json:"postponed,omitempty"`
+	PostponedRetry *workv1.PostponedRetry `protobuf:"bytes,240,opt,name=postponed_retry,json=postponedRetry" json:"postponed_retry,omitempty"`
 	// As in Outcome.
 	CallRetries   uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries" json:"call_retries,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1765,23 +1765,23 @@ func (x *RangeFailed) GetUsesAttempt() bool {
 	return false
 }
 
-func (x *RangeFailed) GetCall() bool {
+func (x *RangeFailed) GetItemRetriesExhausted() bool {
 	if x != nil {
-		return x.Call
+		return x.ItemRetriesExhausted
 	}
 	return false
 }
 
-func (x *RangeFailed) GetHost() string {
+func (x *RangeFailed) GetHostToAvoid() string {
 	if x != nil {
-		return x.Host
+		return x.HostToAvoid
 	}
 	return ""
 }
 
-func (x *RangeFailed) GetPostponed() *workv1.PostponedRetry {
+func (x *RangeFailed) GetPostponedRetry() *workv1.PostponedRetry {
 	if x != nil {
-		return x.Postponed
+		return x.PostponedRetry
 	}
 	return nil
 }
@@ -1870,7 +1870,7 @@ type RangeCrashed struct {
 	Kind  millracev1.LeaseKind   `protobuf:"varint,1,opt,name=kind,enum=millrace.v1.LeaseKind" json:"kind,omitempty"`
 	Range *millracev1.Range      `protobuf:"bytes,2,opt,name=range" json:"range,omitempty"`
 	// The batch ran alone already, so the crash counts against its job.
-	Alone         bool `protobuf:"varint,3,opt,name=alone" json:"alone,omitempty"`
+	WasIsolated   bool `protobuf:"varint,3,opt,name=was_isolated,json=wasIsolated" json:"was_isolated,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1919,9 +1919,9 @@ func (x *RangeCrashed) GetRange() *millracev1.Range {
 	return nil
 }
 
-func (x *RangeCrashed) GetAlone() bool {
+func (x *RangeCrashed) GetWasIsolated() bool {
 	if x != nil {
-		return x.Alone
+		return x.WasIsolated
 	}
 	return false
 }
@@ -1976,7 +1976,7 @@ func (x *LeaseLost) GetJob() uint64 {
 type RangeSplit struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Range         *millracev1.Range      `protobuf:"bytes,1,opt,name=range" json:"range,omitempty"`
-	Cuts          []int64                `protobuf:"varint,2,rep,packed,name=cuts" json:"cuts,omitempty"`
+	SplitPoints   []int64                `protobuf:"varint,2,rep,packed,name=split_points,json=splitPoints" json:"split_points,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2018,15 +2018,15 @@ func (x *RangeSplit) GetRange() *millracev1.Range {
 	return nil
 }
 
-func (x *RangeSplit) GetCuts() []int64 {
+func (x *RangeSplit) GetSplitPoints() []int64 {
 	if x != nil {
-		return x.Cuts
+		return x.SplitPoints
 	}
 	return nil
 }
 
-// RangePacked: the inline outputs of a done range were moved into an object.
-type RangePacked struct {
+// OutputsPacked: the inline outputs of a done range were moved into an object.
+type OutputsPacked struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Range         *millracev1.Range      `protobuf:"bytes,1,opt,name=range" json:"range,omitempty"`
 	Object        string                 `protobuf:"bytes,2,opt,name=object" json:"object,omitempty"`
@@ -2034,20 +2034,20 @@ type RangePacked struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *RangePacked) Reset() {
-	*x = RangePacked{}
+func (x *OutputsPacked) Reset() {
+	*x = OutputsPacked{}
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *RangePacked) String() string {
+func (x *OutputsPacked) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*RangePacked) ProtoMessage() {}
+func (*OutputsPacked) ProtoMessage() {}
 
-func (x *RangePacked) ProtoReflect() protoreflect.Message {
+func (x *OutputsPacked) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2059,19 +2059,19 @@ func (x *RangePacked) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use RangePacked.ProtoReflect.Descriptor instead.
-func (*RangePacked) Descriptor() ([]byte, []int) {
+// Deprecated: Use OutputsPacked.ProtoReflect.Descriptor instead.
+func (*OutputsPacked) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{20}
 }
 
-func (x *RangePacked) GetRange() *millracev1.Range {
+func (x *OutputsPacked) GetRange() *millracev1.Range {
 	if x != nil {
 		return x.Range
 	}
 	return nil
 }
 
-func (x *RangePacked) GetObject() string {
+func (x *OutputsPacked) GetObject() string {
 	if x != nil {
 		return x.Object
 	}
@@ -2082,10 +2082,10 @@ func (x *RangePacked) GetObject() string {
 type ResultRead struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Range *millracev1.Range      `protobuf:"bytes,1,opt,name=range" json:"range,omitempty"`
-	// The job keeps the outputs: see Settings.retain_bytes.
-	Retained      bool `protobuf:"varint,2,opt,name=retained" json:"retained,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The job keeps the outputs: see JobSettings.retain_bytes.
+	RetainsOutputs bool `protobuf:"varint,2,opt,name=retains_outputs,json=retainsOutputs" json:"retains_outputs,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ResultRead) Reset() {
@@ -2125,28 +2125,28 @@ func (x *ResultRead) GetRange() *millracev1.Range {
 	return nil
 }
 
-func (x *ResultRead) GetRetained() bool {
+func (x *ResultRead) GetRetainsOutputs() bool {
 	if x != nil {
-		return x.Retained
+		return x.RetainsOutputs
 	}
 	return false
 }
 
 // JobEnded: a job failed or was cancelled. A successful job ends with its last RangeDone.
 type JobEnded struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	At    int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
-	Job   uint64                 `protobuf:"varint,2,opt,name=job" json:"job,omitempty"`
-	Phase millracev1.JobState    `protobuf:"varint,3,opt,name=phase,enum=millrace.v1.JobState" json:"phase,omitempty"`
-	Fault *Fault                 `protobuf:"bytes,4,opt,name=fault" json:"fault,omitempty"`
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	At      int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
+	Job     uint64                 `protobuf:"varint,2,opt,name=job" json:"job,omitempty"`
+	Phase   millracev1.JobState    `protobuf:"varint,3,opt,name=phase,enum=millrace.v1.JobState" json:"phase,omitempty"`
+	Failure *JobFailure            `protobuf:"bytes,4,opt,name=failure" json:"failure,omitempty"`
 	// The job's slot time since it was last logged.
-	Time *millracev1.SlotTime `protobuf:"bytes,5,opt,name=time" json:"time,omitempty"`
+	SlotTime *millracev1.SlotTime `protobuf:"bytes,5,opt,name=slot_time,json=slotTime" json:"slot_time,omitempty"`
 	// The job keeps its uploads and the outputs of its finished batches, for a retry.
-	Resumable bool `protobuf:"varint,6,opt,name=resumable" json:"resumable,omitempty"`
-	// The highest batch number so far. A retry continues after it.
-	Numbered uint32 `protobuf:"varint,7,opt,name=numbered" json:"numbered,omitempty"`
+	IsResumable bool `protobuf:"varint,6,opt,name=is_resumable,json=isResumable" json:"is_resumable,omitempty"`
+	// A retry continues after this number.
+	LastBatchNumber uint32 `protobuf:"varint,7,opt,name=last_batch_number,json=lastBatchNumber" json:"last_batch_number,omitempty"`
 	// The job returns to its earlier result, and keeps the finished calls of this retry for the next one.
-	Suspends      bool `protobuf:"varint,8,opt,name=suspends" json:"suspends,omitempty"`
+	SuspendsRetry bool `protobuf:"varint,8,opt,name=suspends_retry,json=suspendsRetry" json:"suspends_retry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2202,43 +2202,43 @@ func (x *JobEnded) GetPhase() millracev1.JobState {
 	return millracev1.JobState(0)
 }
 
-func (x *JobEnded) GetFault() *Fault {
+func (x *JobEnded) GetFailure() *JobFailure {
 	if x != nil {
-		return x.Fault
+		return x.Failure
 	}
 	return nil
 }
 
-func (x *JobEnded) GetTime() *millracev1.SlotTime {
+func (x *JobEnded) GetSlotTime() *millracev1.SlotTime {
 	if x != nil {
-		return x.Time
+		return x.SlotTime
 	}
 	return nil
 }
 
-func (x *JobEnded) GetResumable() bool {
+func (x *JobEnded) GetIsResumable() bool {
 	if x != nil {
-		return x.Resumable
+		return x.IsResumable
 	}
 	return false
 }
 
-func (x *JobEnded) GetNumbered() uint32 {
+func (x *JobEnded) GetLastBatchNumber() uint32 {
 	if x != nil {
-		return x.Numbered
+		return x.LastBatchNumber
 	}
 	return 0
 }
 
-func (x *JobEnded) GetSuspends() bool {
+func (x *JobEnded) GetSuspendsRetry() bool {
 	if x != nil {
-		return x.Suspends
+		return x.SuspendsRetry
 	}
 	return false
 }
 
-// Fault is why a job failed or was cancelled.
-type Fault struct {
+// JobFailure is why a job failed or was cancelled.
+type JobFailure struct {
 	state protoimpl.MessageState  `protogen:"open.v1"`
 	Class millracev1.OutcomeClass `protobuf:"varint,1,opt,name=class,enum=millrace.v1.OutcomeClass" json:"class,omitempty"`
 	// The ledger's or the client's words.
@@ -2246,7 +2246,7 @@ type Fault struct {
 	// The worker's error, if any.
 	Detail *millracev1.Failure `protobuf:"bytes,3,opt,name=detail" json:"detail,omitempty"`
 	// The batch or the job had no retry left.
-	Spent bool `protobuf:"varint,4,opt,name=spent" json:"spent,omitempty"`
+	RetriesExhausted bool `protobuf:"varint,4,opt,name=retries_exhausted,json=retriesExhausted" json:"retries_exhausted,omitempty"`
 	// The next four fields describe the lease that ended the job, if one did.
 	Kind    millracev1.LeaseKind `protobuf:"varint,5,opt,name=kind,enum=millrace.v1.LeaseKind" json:"kind,omitempty"`
 	Range   *millracev1.Range    `protobuf:"bytes,6,opt,name=range" json:"range,omitempty"`
@@ -2254,29 +2254,29 @@ type Fault struct {
 	Attempt uint32               `protobuf:"varint,8,opt,name=attempt" json:"attempt,omitempty"`
 	// The lease's first 100 splits. If the plan has a file list: the first and the last, without
 	// their sources.
-	Inputs []*workv1.Split `protobuf:"bytes,9,rep,name=inputs" json:"inputs,omitempty"`
+	Splits []*workv1.Split `protobuf:"bytes,9,rep,name=splits" json:"splits,omitempty"`
 	// The reason as notes, if it has a kind.
-	Causes []*millracev1.Note `protobuf:"bytes,10,rep,name=causes" json:"causes,omitempty"`
+	ReasonNotes []*millracev1.Note `protobuf:"bytes,10,rep,name=reason_notes,json=reasonNotes" json:"reason_notes,omitempty"`
 	// The process of a lone worker has ended while the job ran.
-	Interrupted   bool `protobuf:"varint,11,opt,name=interrupted" json:"interrupted,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	WasInterrupted bool `protobuf:"varint,11,opt,name=was_interrupted,json=wasInterrupted" json:"was_interrupted,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
-func (x *Fault) Reset() {
-	*x = Fault{}
+func (x *JobFailure) Reset() {
+	*x = JobFailure{}
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Fault) String() string {
+func (x *JobFailure) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Fault) ProtoMessage() {}
+func (*JobFailure) ProtoMessage() {}
 
-func (x *Fault) ProtoReflect() protoreflect.Message {
+func (x *JobFailure) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2288,84 +2288,84 @@ func (x *Fault) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Fault.ProtoReflect.Descriptor instead.
-func (*Fault) Descriptor() ([]byte, []int) {
+// Deprecated: Use JobFailure.ProtoReflect.Descriptor instead.
+func (*JobFailure) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
 }
 
-func (x *Fault) GetClass() millracev1.OutcomeClass {
+func (x *JobFailure) GetClass() millracev1.OutcomeClass {
 	if x != nil {
 		return x.Class
 	}
 	return millracev1.OutcomeClass(0)
 }
 
-func (x *Fault) GetReason() string {
+func (x *JobFailure) GetReason() string {
 	if x != nil {
 		return x.Reason
 	}
 	return ""
 }
 
-func (x *Fault) GetDetail() *millracev1.Failure {
+func (x *JobFailure) GetDetail() *millracev1.Failure {
 	if x != nil {
 		return x.Detail
 	}
 	return nil
 }
 
-func (x *Fault) GetSpent() bool {
+func (x *JobFailure) GetRetriesExhausted() bool {
 	if x != nil {
-		return x.Spent
+		return x.RetriesExhausted
 	}
 	return false
 }
 
-func (x *Fault) GetKind() millracev1.LeaseKind {
+func (x *JobFailure) GetKind() millracev1.LeaseKind {
 	if x != nil {
 		return x.Kind
 	}
 	return millracev1.LeaseKind(0)
 }
 
-func (x *Fault) GetRange() *millracev1.Range {
+func (x *JobFailure) GetRange() *millracev1.Range {
 	if x != nil {
 		return x.Range
 	}
 	return nil
 }
 
-func (x *Fault) GetBatch() uint32 {
+func (x *JobFailure) GetBatch() uint32 {
 	if x != nil {
 		return x.Batch
 	}
 	return 0
 }
 
-func (x *Fault) GetAttempt() uint32 {
+func (x *JobFailure) GetAttempt() uint32 {
 	if x != nil {
 		return x.Attempt
 	}
 	return 0
 }
 
-func (x *Fault) GetInputs() []*workv1.Split {
+func (x *JobFailure) GetSplits() []*workv1.Split {
 	if x != nil {
-		return x.Inputs
+		return x.Splits
 	}
 	return nil
 }
 
-func (x *Fault) GetCauses() []*millracev1.Note {
+func (x *JobFailure) GetReasonNotes() []*millracev1.Note {
 	if x != nil {
-		return x.Causes
+		return x.ReasonNotes
 	}
 	return nil
 }
 
-func (x *Fault) GetInterrupted() bool {
+func (x *JobFailure) GetWasInterrupted() bool {
 	if x != nil {
-		return x.Interrupted
+		return x.WasInterrupted
 	}
 	return false
 }
@@ -2376,12 +2376,12 @@ type JobReopened struct {
 	At    int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
 	Job   uint64                 `protobuf:"varint,2,opt,name=job" json:"job,omitempty"`
 	// Absent if the job stays as it is.
-	Revision *Revision `protobuf:"bytes,3,opt,name=revision" json:"revision,omitempty"`
+	Revision *JobRevision `protobuf:"bytes,3,opt,name=revision" json:"revision,omitempty"`
 	// As in RetryJobRequest.
 	DiscardFailedRetry bool `protobuf:"varint,4,opt,name=discard_failed_retry,json=discardFailedRetry" json:"discard_failed_retry,omitempty"`
-	// It replaces Settings.request_id.
+	// It replaces JobSettings.request_id.
 	RequestId string `protobuf:"bytes,5,opt,name=request_id,json=requestId" json:"request_id,omitempty"`
-	// It replaces Settings.request_hash.
+	// It replaces JobSettings.request_hash.
 	RequestHash   uint64 `protobuf:"fixed64,6,opt,name=request_hash,json=requestHash" json:"request_hash,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2431,7 +2431,7 @@ func (x *JobReopened) GetJob() uint64 {
 	return 0
 }
 
-func (x *JobReopened) GetRevision() *Revision {
+func (x *JobReopened) GetRevision() *JobRevision {
 	if x != nil {
 		return x.Revision
 	}
@@ -2459,35 +2459,34 @@ func (x *JobReopened) GetRequestHash() uint64 {
 	return 0
 }
 
-// Revision is a job's definition after the changes of a retry.
-type Revision struct {
+// JobRevision is a job's definition after the changes of a retry.
+type JobRevision struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The first three are as in JobAdded.
-	Settings *Settings `protobuf:"bytes,1,opt,name=settings" json:"settings,omitempty"`
-	Spec     []byte    `protobuf:"bytes,2,opt,name=spec" json:"spec,omitempty"`
-	Uploads  []byte    `protobuf:"bytes,3,opt,name=uploads" json:"uploads,omitempty"`
-	// The job waits for some of the uploads.
-	Uploading bool `protobuf:"varint,4,opt,name=uploading" json:"uploading,omitempty"`
+	Settings      *JobSettings `protobuf:"bytes,1,opt,name=settings" json:"settings,omitempty"`
+	Spec          []byte       `protobuf:"bytes,2,opt,name=spec" json:"spec,omitempty"`
+	Uploads       []byte       `protobuf:"bytes,3,opt,name=uploads" json:"uploads,omitempty"`
+	AwaitsUploads bool         `protobuf:"varint,4,opt,name=awaits_uploads,json=awaitsUploads" json:"awaits_uploads,omitempty"`
 	// JobSpec.retries, for the plan's stages of calls.
 	Retries       *uint32 `protobuf:"varint,5,opt,name=retries" json:"retries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Revision) Reset() {
-	*x = Revision{}
+func (x *JobRevision) Reset() {
+	*x = JobRevision{}
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Revision) String() string {
+func (x *JobRevision) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Revision) ProtoMessage() {}
+func (*JobRevision) ProtoMessage() {}
 
-func (x *Revision) ProtoReflect() protoreflect.Message {
+func (x *JobRevision) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2499,40 +2498,40 @@ func (x *Revision) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Revision.ProtoReflect.Descriptor instead.
-func (*Revision) Descriptor() ([]byte, []int) {
+// Deprecated: Use JobRevision.ProtoReflect.Descriptor instead.
+func (*JobRevision) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
 }
 
-func (x *Revision) GetSettings() *Settings {
+func (x *JobRevision) GetSettings() *JobSettings {
 	if x != nil {
 		return x.Settings
 	}
 	return nil
 }
 
-func (x *Revision) GetSpec() []byte {
+func (x *JobRevision) GetSpec() []byte {
 	if x != nil {
 		return x.Spec
 	}
 	return nil
 }
 
-func (x *Revision) GetUploads() []byte {
+func (x *JobRevision) GetUploads() []byte {
 	if x != nil {
 		return x.Uploads
 	}
 	return nil
 }
 
-func (x *Revision) GetUploading() bool {
+func (x *JobRevision) GetAwaitsUploads() bool {
 	if x != nil {
-		return x.Uploading
+		return x.AwaitsUploads
 	}
 	return false
 }
 
-func (x *Revision) GetRetries() uint32 {
+func (x *JobRevision) GetRetries() uint32 {
 	if x != nil && x.Retries != nil {
 		return *x.Retries
 	}
@@ -2545,12 +2544,12 @@ type JobRestarted struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Job   uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
 	// The failure that asked for the types. It has only its widenings.
-	Cause *millracev1.Failure `protobuf:"bytes,2,opt,name=cause" json:"cause,omitempty"`
+	TypeWideningFailure *millracev1.Failure `protobuf:"bytes,2,opt,name=type_widening_failure,json=typeWideningFailure" json:"type_widening_failure,omitempty"`
 	// The job's slot time since it was last logged.
-	Time *millracev1.SlotTime `protobuf:"bytes,3,opt,name=time" json:"time,omitempty"`
-	// The highest batch number so far. The new run continues after it.
-	Numbered uint32 `protobuf:"varint,4,opt,name=numbered" json:"numbered,omitempty"`
-	// In place of `cause`: the worker that produced the lost output.
+	SlotTime *millracev1.SlotTime `protobuf:"bytes,3,opt,name=slot_time,json=slotTime" json:"slot_time,omitempty"`
+	// The new run continues after this number.
+	LastBatchNumber uint32 `protobuf:"varint,4,opt,name=last_batch_number,json=lastBatchNumber" json:"last_batch_number,omitempty"`
+	// In place of `type_widening_failure`: the worker that produced the lost output.
 	LostShuffleServer string `protobuf:"bytes,330,opt,name=lost_shuffle_server,json=lostShuffleServer" json:"lost_shuffle_server,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -2593,23 +2592,23 @@ func (x *JobRestarted) GetJob() uint64 {
 	return 0
 }
 
-func (x *JobRestarted) GetCause() *millracev1.Failure {
+func (x *JobRestarted) GetTypeWideningFailure() *millracev1.Failure {
 	if x != nil {
-		return x.Cause
+		return x.TypeWideningFailure
 	}
 	return nil
 }
 
-func (x *JobRestarted) GetTime() *millracev1.SlotTime {
+func (x *JobRestarted) GetSlotTime() *millracev1.SlotTime {
 	if x != nil {
-		return x.Time
+		return x.SlotTime
 	}
 	return nil
 }
 
-func (x *JobRestarted) GetNumbered() uint32 {
+func (x *JobRestarted) GetLastBatchNumber() uint32 {
 	if x != nil {
-		return x.Numbered
+		return x.LastBatchNumber
 	}
 	return 0
 }
@@ -2621,28 +2620,28 @@ func (x *JobRestarted) GetLostShuffleServer() string {
 	return ""
 }
 
-// JobDropped: a failed or cancelled job has lost its progress, because another job of its bookmark was planned.
-type JobDropped struct {
+// JobProgressDropped: a failed or cancelled job has lost its progress, because another job of its bookmark was planned.
+type JobProgressDropped struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Job           uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *JobDropped) Reset() {
-	*x = JobDropped{}
+func (x *JobProgressDropped) Reset() {
+	*x = JobProgressDropped{}
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *JobDropped) String() string {
+func (x *JobProgressDropped) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*JobDropped) ProtoMessage() {}
+func (*JobProgressDropped) ProtoMessage() {}
 
-func (x *JobDropped) ProtoReflect() protoreflect.Message {
+func (x *JobProgressDropped) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2654,40 +2653,40 @@ func (x *JobDropped) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use JobDropped.ProtoReflect.Descriptor instead.
-func (*JobDropped) Descriptor() ([]byte, []int) {
+// Deprecated: Use JobProgressDropped.ProtoReflect.Descriptor instead.
+func (*JobProgressDropped) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
 }
 
-func (x *JobDropped) GetJob() uint64 {
+func (x *JobProgressDropped) GetJob() uint64 {
 	if x != nil {
 		return x.Job
 	}
 	return 0
 }
 
-// LettersDropped: a job's dead letters were deleted.
-type LettersDropped struct {
+// DeadLettersDropped: a job's dead letters were deleted.
+type DeadLettersDropped struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Job           uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *LettersDropped) Reset() {
-	*x = LettersDropped{}
+func (x *DeadLettersDropped) Reset() {
+	*x = DeadLettersDropped{}
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *LettersDropped) String() string {
+func (x *DeadLettersDropped) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*LettersDropped) ProtoMessage() {}
+func (*DeadLettersDropped) ProtoMessage() {}
 
-func (x *LettersDropped) ProtoReflect() protoreflect.Message {
+func (x *DeadLettersDropped) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2699,12 +2698,12 @@ func (x *LettersDropped) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use LettersDropped.ProtoReflect.Descriptor instead.
-func (*LettersDropped) Descriptor() ([]byte, []int) {
+// Deprecated: Use DeadLettersDropped.ProtoReflect.Descriptor instead.
+func (*DeadLettersDropped) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
 }
 
-func (x *LettersDropped) GetJob() uint64 {
+func (x *DeadLettersDropped) GetJob() uint64 {
 	if x != nil {
 		return x.Job
 	}
@@ -2810,30 +2809,30 @@ func (x *KeysDropped) GetJobs() []uint64 {
 	return nil
 }
 
-// ReadingSet: a job has got its first open reader, or has lost its last one.
-type ReadingSet struct {
+// HasReadersSet: a job has got its first open reader, or has lost its last one.
+type HasReadersSet struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	At            int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
 	Job           uint64                 `protobuf:"varint,2,opt,name=job" json:"job,omitempty"`
-	Reading       bool                   `protobuf:"varint,3,opt,name=reading" json:"reading,omitempty"`
+	HasReaders    bool                   `protobuf:"varint,3,opt,name=has_readers,json=hasReaders" json:"has_readers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ReadingSet) Reset() {
-	*x = ReadingSet{}
+func (x *HasReadersSet) Reset() {
+	*x = HasReadersSet{}
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ReadingSet) String() string {
+func (x *HasReadersSet) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ReadingSet) ProtoMessage() {}
+func (*HasReadersSet) ProtoMessage() {}
 
-func (x *ReadingSet) ProtoReflect() protoreflect.Message {
+func (x *HasReadersSet) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2845,34 +2844,34 @@ func (x *ReadingSet) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ReadingSet.ProtoReflect.Descriptor instead.
-func (*ReadingSet) Descriptor() ([]byte, []int) {
+// Deprecated: Use HasReadersSet.ProtoReflect.Descriptor instead.
+func (*HasReadersSet) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{31}
 }
 
-func (x *ReadingSet) GetAt() int64 {
+func (x *HasReadersSet) GetAt() int64 {
 	if x != nil {
 		return x.At
 	}
 	return 0
 }
 
-func (x *ReadingSet) GetJob() uint64 {
+func (x *HasReadersSet) GetJob() uint64 {
 	if x != nil {
 		return x.Job
 	}
 	return 0
 }
 
-func (x *ReadingSet) GetReading() bool {
+func (x *HasReadersSet) GetHasReaders() bool {
 	if x != nil {
-		return x.Reading
+		return x.HasReaders
 	}
 	return false
 }
 
-// SkewSet: the leader's wall clock was set, and the ledger's clock was not.
-type SkewSet struct {
+// ClockSkewSet: the leader's wall clock was set, and the ledger's clock was not.
+type ClockSkewSet struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	At    int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
 	// How far the wall clock is now ahead of the ledger's, in nanoseconds.
@@ -2881,20 +2880,20 @@ type SkewSet struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *SkewSet) Reset() {
-	*x = SkewSet{}
+func (x *ClockSkewSet) Reset() {
+	*x = ClockSkewSet{}
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *SkewSet) String() string {
+func (x *ClockSkewSet) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*SkewSet) ProtoMessage() {}
+func (*ClockSkewSet) ProtoMessage() {}
 
-func (x *SkewSet) ProtoReflect() protoreflect.Message {
+func (x *ClockSkewSet) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2906,19 +2905,19 @@ func (x *SkewSet) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use SkewSet.ProtoReflect.Descriptor instead.
-func (*SkewSet) Descriptor() ([]byte, []int) {
+// Deprecated: Use ClockSkewSet.ProtoReflect.Descriptor instead.
+func (*ClockSkewSet) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{32}
 }
 
-func (x *SkewSet) GetAt() int64 {
+func (x *ClockSkewSet) GetAt() int64 {
 	if x != nil {
 		return x.At
 	}
 	return 0
 }
 
-func (x *SkewSet) GetSkew() int64 {
+func (x *ClockSkewSet) GetSkew() int64 {
 	if x != nil {
 		return x.Skew
 	}
@@ -2929,7 +2928,7 @@ var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xa1\x0e\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\x81\x0f\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
 	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
@@ -2938,14 +2937,13 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
 	"cordon_set\x18\x04 \x01(\v2\x1c.millrace.facts.v1.CordonSetH\x00R\tcordonSet\x12:\n" +
 	"\tjob_added\x18\x05 \x01(\v2\x1b.millrace.facts.v1.JobAddedH\x00R\bjobAdded\x12:\n" +
-	"\tpause_set\x18\x06 \x01(\v2\x1b.millrace.facts.v1.PauseSetH\x00R\bpauseSet\x12=\n" +
-	"\n" +
-	"handed_out\x18\a \x01(\v2\x1c.millrace.facts.v1.HandedOutH\x00R\thandedOut\x12=\n" +
+	"\tpause_set\x18\x06 \x01(\v2\x1b.millrace.facts.v1.PauseSetH\x00R\bpauseSet\x12W\n" +
+	"\x14lease_high_water_set\x18\a \x01(\v2$.millrace.facts.v1.LeaseHighWaterSetH\x00R\x11leaseHighWaterSet\x12=\n" +
 	"\n" +
 	"range_done\x18\b \x01(\v2\x1c.millrace.facts.v1.RangeDoneH\x00R\trangeDone\x12C\n" +
-	"\frange_failed\x18\t \x01(\v2\x1e.millrace.facts.v1.RangeFailedH\x00R\vrangeFailed\x12C\n" +
-	"\frange_packed\x18\n" +
-	" \x01(\v2\x1e.millrace.facts.v1.RangePackedH\x00R\vrangePacked\x12@\n" +
+	"\frange_failed\x18\t \x01(\v2\x1e.millrace.facts.v1.RangeFailedH\x00R\vrangeFailed\x12I\n" +
+	"\x0eoutputs_packed\x18\n" +
+	" \x01(\v2 .millrace.facts.v1.OutputsPackedH\x00R\routputsPacked\x12@\n" +
 	"\vresult_read\x18\v \x01(\v2\x1d.millrace.facts.v1.ResultReadH\x00R\n" +
 	"resultRead\x12:\n" +
 	"\tjob_ended\x18\f \x01(\v2\x1b.millrace.facts.v1.JobEndedH\x00R\bjobEnded\x12F\n" +
@@ -2953,27 +2951,25 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\fkeys_dropped\x18\x0e \x01(\v2\x1e.millrace.facts.v1.KeysDroppedH\x00R\vkeysDropped\x12I\n" +
 	"\x0efiles_uploaded\x18\x0f \x01(\v2 .millrace.facts.v1.FilesUploadedH\x00R\rfilesUploaded\x12@\n" +
 	"\vrange_split\x18\x10 \x01(\v2\x1d.millrace.facts.v1.RangeSplitH\x00R\n" +
-	"rangeSplit\x12L\n" +
-	"\x0fletters_dropped\x18\x11 \x01(\v2!.millrace.facts.v1.LettersDroppedH\x00R\x0elettersDropped\x12C\n" +
+	"rangeSplit\x12Y\n" +
+	"\x14dead_letters_dropped\x18\x11 \x01(\v2%.millrace.facts.v1.DeadLettersDroppedH\x00R\x12deadLettersDropped\x12C\n" +
 	"\fjob_reopened\x18\x12 \x01(\v2\x1e.millrace.facts.v1.JobReopenedH\x00R\vjobReopened\x124\n" +
 	"\aban_set\x18\x13 \x01(\v2\x19.millrace.facts.v1.BanSetH\x00R\x06banSet\x12F\n" +
-	"\rjob_restarted\x18\x14 \x01(\v2\x1f.millrace.facts.v1.JobRestartedH\x00R\fjobRestarted\x12@\n" +
-	"\vreading_set\x18\x15 \x01(\v2\x1d.millrace.facts.v1.ReadingSetH\x00R\n" +
-	"readingSet\x127\n" +
-	"\bskew_set\x18\x16 \x01(\v2\x1a.millrace.facts.v1.SkewSetH\x00R\askewSet\x12F\n" +
+	"\rjob_restarted\x18\x14 \x01(\v2\x1f.millrace.facts.v1.JobRestartedH\x00R\fjobRestarted\x12J\n" +
+	"\x0fhas_readers_set\x18\x15 \x01(\v2 .millrace.facts.v1.HasReadersSetH\x00R\rhasReadersSet\x12G\n" +
+	"\x0eclock_skew_set\x18\x16 \x01(\v2\x1f.millrace.facts.v1.ClockSkewSetH\x00R\fclockSkewSet\x12F\n" +
 	"\rrange_crashed\x18\x17 \x01(\v2\x1f.millrace.facts.v1.RangeCrashedH\x00R\frangeCrashed\x12F\n" +
-	"\rrange_started\x18\x18 \x01(\v2\x1f.millrace.facts.v1.RangeStartedH\x00R\frangeStarted\x12@\n" +
-	"\vjob_dropped\x18\x19 \x01(\v2\x1d.millrace.facts.v1.JobDroppedH\x00R\n" +
-	"jobDropped\x12=\n" +
+	"\rrange_started\x18\x18 \x01(\v2\x1f.millrace.facts.v1.RangeStartedH\x00R\frangeStarted\x12Y\n" +
+	"\x14job_progress_dropped\x18\x19 \x01(\v2%.millrace.facts.v1.JobProgressDroppedH\x00R\x12jobProgressDropped\x12=\n" +
 	"\n" +
 	"lease_lost\x18\x1a \x01(\v2\x1c.millrace.facts.v1.LeaseLostH\x00R\tleaseLost\x12C\n" +
 	"\fliveness_set\x18\x1b \x01(\v2\x1e.millrace.facts.v1.LivenessSetH\x00R\vlivenessSetB\b\n" +
 	"\x06change\"\x1f\n" +
 	"\tTermBegan\x12\x12\n" +
-	"\x04term\x18\x01 \x01(\x04R\x04term\"H\n" +
+	"\x04term\x18\x01 \x01(\x04R\x04term\"Q\n" +
 	"\fWorkerJoined\x12\x16\n" +
-	"\x06worker\x18\x01 \x01(\tR\x06worker\x12 \n" +
-	"\vcertificate\x18\x02 \x01(\tR\vcertificate\")\n" +
+	"\x06worker\x18\x01 \x01(\tR\x06worker\x12)\n" +
+	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\")\n" +
 	"\x0fWorkerForgotten\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\"A\n" +
 	"\tCordonSet\x12\x18\n" +
@@ -2985,60 +2981,63 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\rlacks_workers\x18\x02 \x01(\bR\flacksWorkers\"4\n" +
 	"\x06BanSet\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06banned\x18\x02 \x01(\bR\x06banned\"\xd5\x01\n" +
+	"\x06banned\x18\x02 \x01(\bR\x06banned\"\xdd\x01\n" +
 	"\bJobAdded\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\tR\x03key\x127\n" +
-	"\bsettings\x18\x03 \x01(\v2\x1b.millrace.facts.v1.SettingsR\bsettings\x12\x12\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12:\n" +
+	"\bsettings\x18\x03 \x01(\v2\x1e.millrace.facts.v1.JobSettingsR\bsettings\x12\x12\n" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
-	"\auploads\x18\x06 \x01(\fR\auploads\x12#\n" +
-	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xe5\n" +
-	"\n" +
-	"\bSettings\x12\x1a\n" +
+	"\auploads\x18\x06 \x01(\fR\auploads\x12(\n" +
+	"\x10is_temporary_key\x18\a \x01(\bR\x0eisTemporaryKey\"\xfe\v\n" +
+	"\vJobSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
-	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12/\n" +
-	"\x05delay\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x05delay\x12+\n" +
+	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12:\n" +
+	"\vstart_delay\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\n" +
+	"startDelay\x12+\n" +
 	"\x06limits\x18\x04 \x01(\v2\x13.millrace.v1.LimitsR\x06limits\x12\x1b\n" +
 	"\tfinish_by\x18\x05 \x01(\x03R\bfinishBy\x12!\n" +
 	"\fmax_attempts\x18\x06 \x01(\rR\vmaxAttempts\x12#\n" +
-	"\tspeculate\x18\a \x01(\bB\x05\xaa\x01\x02\b\x01R\tspeculate\x125\n" +
-	"\amax_bad\x18\b \x01(\v2\x1c.millrace.facts.v1.AllowanceR\x06maxBad\x12\x12\n" +
+	"\tspeculate\x18\a \x01(\bB\x05\xaa\x01\x02\b\x01R\tspeculate\x12:\n" +
+	"\amax_bad\x18\b \x01(\v2!.millrace.facts.v1.BadRecordLimitR\x06maxBad\x12\x12\n" +
 	"\x04user\x18\t \x01(\tR\x04user\x12\x16\n" +
 	"\x06groups\x18\n" +
-	" \x03(\tR\x06groups\x12\x12\n" +
-	"\x04once\x18\v \x01(\bR\x04once\x12\x1d\n" +
-	"\tunordered\x18\xf0\x01 \x01(\bR\tunordered\x12 \n" +
-	"\vrestartable\x18\f \x01(\bR\vrestartable\x12\x18\n" +
-	"\arereads\x18\r \x01(\bR\arereads\x12$\n" +
-	"\rreplaces_file\x18\xe6\x01 \x01(\bR\freplacesFile\x12\x16\n" +
-	"\x06stream\x18\x0e \x01(\bR\x06stream\x124\n" +
-	"\bkeep_for\x18\x0f \x01(\v2\x19.google.protobuf.DurationR\akeepFor\x12?\n" +
-	"\x06labels\x18\x10 \x03(\v2'.millrace.facts.v1.Settings.LabelsEntryR\x06labels\x12\x1a\n" +
-	"\brequires\x18\x11 \x03(\tR\brequires\x12\x1a\n" +
-	"\breplaces\x18\x12 \x01(\x04R\breplaces\x12\x16\n" +
-	"\x06writer\x18\x13 \x01(\x04R\x06writer\x129\n" +
-	"\boverflow\x18\x14 \x01(\v2\x1d.millrace.facts.v1.StoredSpecR\boverflow\x12!\n" +
-	"\fretain_bytes\x18\x1e \x01(\x03R\vretainBytes\x12\x18\n" +
-	"\asummary\x18\x1f \x01(\tR\asummary\x129\n" +
+	" \x03(\tR\x06groups\x12\x1b\n" +
+	"\tread_once\x18\v \x01(\bR\breadOnce\x12\x1d\n" +
+	"\tunordered\x18\xf0\x01 \x01(\bR\tunordered\x12%\n" +
+	"\x0eis_restartable\x18\f \x01(\bR\risRestartable\x12\x1d\n" +
+	"\n" +
+	"can_reread\x18\r \x01(\bR\tcanReread\x12$\n" +
+	"\rreplaces_file\x18\xe6\x01 \x01(\bR\freplacesFile\x12\x1b\n" +
+	"\tis_stream\x18\x0e \x01(\bR\bisStream\x127\n" +
+	"\tretention\x18\x0f \x01(\v2\x19.google.protobuf.DurationR\tretention\x12[\n" +
+	"\x0frequired_labels\x18\x10 \x03(\v22.millrace.facts.v1.JobSettings.RequiredLabelsEntryR\x0erequiredLabels\x12/\n" +
+	"\x13planning_processors\x18\x11 \x03(\tR\x12planningProcessors\x12!\n" +
+	"\freplaced_job\x18\x12 \x01(\x04R\vreplacedJob\x12\x1d\n" +
+	"\n" +
+	"writer_job\x18\x13 \x01(\x04R\twriterJob\x12B\n" +
+	"\rspec_overflow\x18\x14 \x01(\v2\x1d.millrace.facts.v1.StoredSpecR\fspecOverflow\x12!\n" +
+	"\fretain_bytes\x18\x1e \x01(\x03R\vretainBytes\x12#\n" +
+	"\rdefault_title\x18\x1f \x01(\tR\fdefaultTitle\x129\n" +
 	"\bidentity\x18  \x01(\v2\x1d.millrace.work.v1.JobIdentityR\bidentity\x12:\n" +
 	"\x0eplanned_limits\x18! \x01(\v2\x13.millrace.v1.LimitsR\rplannedLimits\x12%\n" +
 	"\x0eformer_secrets\x18\" \x03(\tR\rformerSecrets\x12/\n" +
-	"\x13variables_forgotten\x18# \x01(\bR\x12variablesForgotten\x12\x18\n" +
-	"\aearlier\x18$ \x01(\x04R\aearlier\x129\n" +
+	"\x13variables_forgotten\x18# \x01(\bR\x12variablesForgotten\x12#\n" +
+	"\rcontinued_job\x18$ \x01(\x04R\fcontinuedJob\x129\n" +
 	"\vstep_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\n" +
 	"stepLimits\x12H\n" +
-	"\x13planned_step_limits\x18\xd3\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x12(\n" +
-	"\x0fplain_functions\x18\xac\a \x01(\bR\x0eplainFunctions\x12\x1d\n" +
+	"\x13planned_step_limits\x18\xd3\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x12-\n" +
+	"\x12no_async_functions\x18\xac\a \x01(\bR\x10noAsyncFunctions\x12\x1d\n" +
 	"\n" +
 	"request_id\x18% \x01(\tR\trequestId\x12!\n" +
-	"\frequest_hash\x18& \x01(\x06R\vrequestHash\x1a9\n" +
-	"\vLabelsEntry\x12\x10\n" +
+	"\frequest_hash\x18& \x01(\x06R\vrequestHash\x1aA\n" +
+	"\x13RequiredLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\";\n" +
-	"\tAllowance\x12\x18\n" +
-	"\arecords\x18\x01 \x01(\x04R\arecords\x12\x14\n" +
-	"\x05share\x18\x02 \x01(\x01R\x05share\"h\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"M\n" +
+	"\x0eBadRecordLimit\x12\x1f\n" +
+	"\vmax_records\x18\x01 \x01(\x04R\n" +
+	"maxRecords\x12\x1a\n" +
+	"\bfraction\x18\x02 \x01(\x01R\bfraction\"h\n" +
 	"\n" +
 	"StoredSpec\x12!\n" +
 	"\fobject_bytes\x18\x01 \x01(\x03R\vobjectBytes\x12\x16\n" +
@@ -3050,114 +3049,114 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\bPauseSet\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12\x0e\n" +
-	"\x02at\x18\x03 \x01(\x03R\x02at\"5\n" +
-	"\tHandedOut\x12(\n" +
-	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\"\xb2\x04\n" +
+	"\x02at\x18\x03 \x01(\x03R\x02at\"=\n" +
+	"\x11LeaseHighWaterSet\x12(\n" +
+	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\"\xdd\x04\n" +
 	"\tRangeDone\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x10R\x02at\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
 	"\x05range\x18\x03 \x01(\v2\x12.millrace.v1.RangeR\x05range\x120\n" +
 	"\x06output\x18\x04 \x01(\v2\x18.millrace.work.v1.OutputR\x06output\x121\n" +
 	"\bcounters\x18\x05 \x01(\v2\x15.millrace.v1.CountersR\bcounters\x123\n" +
-	"\aelapsed\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\aelapsed\x12*\n" +
-	"\x05skips\x18\a \x01(\v2\x14.millrace.v1.FailureR\x05skips\x122\n" +
-	"\aletters\x18\b \x01(\v2\x18.millrace.work.v1.OutputR\aletters\x12)\n" +
-	"\x04time\x18\t \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12*\n" +
+	"\aelapsed\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\aelapsed\x12@\n" +
+	"\x11bad_record_report\x18\a \x01(\v2\x14.millrace.v1.FailureR\x0fbadRecordReport\x12;\n" +
+	"\fdead_letters\x18\b \x01(\v2\x18.millrace.work.v1.OutputR\vdeadLetters\x122\n" +
+	"\tslot_time\x18\t \x01(\v2\x15.millrace.v1.SlotTimeR\bslotTime\x12*\n" +
 	"\x04plan\x18\n" +
-	" \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12\x12\n" +
-	"\x04last\x18\v \x01(\bR\x04last\x127\n" +
-	"\bends_job\x18\xe6\x01 \x01(\v2\x1b.millrace.facts.v1.JobEndedR\aendsJob\x12!\n" +
-	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\xf4\x02\n" +
+	" \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12\x17\n" +
+	"\ais_last\x18\v \x01(\bR\x06isLast\x125\n" +
+	"\ajob_end\x18\xe6\x01 \x01(\v2\x1b.millrace.facts.v1.JobEndedR\x06jobEnd\x12!\n" +
+	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\xb1\x03\n" +
 	"\vRangeFailed\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12/\n" +
 	"\x05class\x18\x03 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
 	"\x06detail\x18\x04 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12!\n" +
-	"\fuses_attempt\x18\x05 \x01(\bR\vusesAttempt\x12\x12\n" +
-	"\x04call\x18\x06 \x01(\bR\x04call\x12\x12\n" +
-	"\x04host\x18\a \x01(\tR\x04host\x12?\n" +
-	"\tpostponed\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\tpostponed\x12!\n" +
+	"\fuses_attempt\x18\x05 \x01(\bR\vusesAttempt\x124\n" +
+	"\x16item_retries_exhausted\x18\x06 \x01(\bR\x14itemRetriesExhausted\x12\"\n" +
+	"\rhost_to_avoid\x18\a \x01(\tR\vhostToAvoid\x12J\n" +
+	"\x0fpostponed_retry\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\x0epostponedRetry\x12!\n" +
 	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\xa1\x01\n" +
 	"\fRangeStarted\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x16\n" +
 	"\x06worker\x18\x02 \x01(\tR\x06worker\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12-\n" +
-	"\x05fence\x18\x04 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\"z\n" +
+	"\x05fence\x18\x04 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\"\x87\x01\n" +
 	"\fRangeCrashed\x12*\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
-	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
-	"\x05alone\x18\x03 \x01(\bR\x05alone\"\x1d\n" +
+	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12!\n" +
+	"\fwas_isolated\x18\x03 \x01(\bR\vwasIsolated\"\x1d\n" +
 	"\tLeaseLost\x12\x10\n" +
-	"\x03job\x18\x01 \x01(\x04R\x03job\"J\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\"Y\n" +
 	"\n" +
 	"RangeSplit\x12(\n" +
-	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x12\n" +
-	"\x04cuts\x18\x02 \x03(\x03R\x04cuts\"O\n" +
-	"\vRangePacked\x12(\n" +
+	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12!\n" +
+	"\fsplit_points\x18\x02 \x03(\x03R\vsplitPoints\"Q\n" +
+	"\rOutputsPacked\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x16\n" +
-	"\x06object\x18\x02 \x01(\tR\x06object\"R\n" +
+	"\x06object\x18\x02 \x01(\tR\x06object\"_\n" +
 	"\n" +
 	"ResultRead\x12(\n" +
-	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x1a\n" +
-	"\bretained\x18\x02 \x01(\bR\bretained\"\x8a\x02\n" +
+	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12'\n" +
+	"\x0fretains_outputs\x18\x02 \x01(\bR\x0eretainsOutputs\"\xbc\x02\n" +
 	"\bJobEnded\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x12+\n" +
-	"\x05phase\x18\x03 \x01(\x0e2\x15.millrace.v1.JobStateR\x05phase\x12.\n" +
-	"\x05fault\x18\x04 \x01(\v2\x18.millrace.facts.v1.FaultR\x05fault\x12)\n" +
-	"\x04time\x18\x05 \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12\x1c\n" +
-	"\tresumable\x18\x06 \x01(\bR\tresumable\x12\x1a\n" +
-	"\bnumbered\x18\a \x01(\rR\bnumbered\x12\x1a\n" +
-	"\bsuspends\x18\b \x01(\bR\bsuspends\"\x98\x03\n" +
-	"\x05Fault\x12/\n" +
+	"\x05phase\x18\x03 \x01(\x0e2\x15.millrace.v1.JobStateR\x05phase\x127\n" +
+	"\afailure\x18\x04 \x01(\v2\x1d.millrace.facts.v1.JobFailureR\afailure\x122\n" +
+	"\tslot_time\x18\x05 \x01(\v2\x15.millrace.v1.SlotTimeR\bslotTime\x12!\n" +
+	"\fis_resumable\x18\x06 \x01(\bR\visResumable\x12*\n" +
+	"\x11last_batch_number\x18\a \x01(\rR\x0flastBatchNumber\x12%\n" +
+	"\x0esuspends_retry\x18\b \x01(\bR\rsuspendsRetry\"\xc6\x03\n" +
+	"\n" +
+	"JobFailure\x12/\n" +
 	"\x05class\x18\x01 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12,\n" +
-	"\x06detail\x18\x03 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x14\n" +
-	"\x05spent\x18\x04 \x01(\bR\x05spent\x12*\n" +
+	"\x06detail\x18\x03 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12+\n" +
+	"\x11retries_exhausted\x18\x04 \x01(\bR\x10retriesExhausted\x12*\n" +
 	"\x04kind\x18\x05 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
 	"\x05range\x18\x06 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
 	"\x05batch\x18\a \x01(\rR\x05batch\x12\x18\n" +
 	"\aattempt\x18\b \x01(\rR\aattempt\x12/\n" +
-	"\x06inputs\x18\t \x03(\v2\x17.millrace.work.v1.SplitR\x06inputs\x12)\n" +
-	"\x06causes\x18\n" +
-	" \x03(\v2\x11.millrace.v1.NoteR\x06causes\x12 \n" +
-	"\vinterrupted\x18\v \x01(\bR\vinterrupted\"\xdc\x01\n" +
+	"\x06splits\x18\t \x03(\v2\x17.millrace.work.v1.SplitR\x06splits\x124\n" +
+	"\freason_notes\x18\n" +
+	" \x03(\v2\x11.millrace.v1.NoteR\vreasonNotes\x12'\n" +
+	"\x0fwas_interrupted\x18\v \x01(\bR\x0ewasInterrupted\"\xdf\x01\n" +
 	"\vJobReopened\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
-	"\x03job\x18\x02 \x01(\x04R\x03job\x127\n" +
-	"\brevision\x18\x03 \x01(\v2\x1b.millrace.facts.v1.RevisionR\brevision\x120\n" +
+	"\x03job\x18\x02 \x01(\x04R\x03job\x12:\n" +
+	"\brevision\x18\x03 \x01(\v2\x1e.millrace.facts.v1.JobRevisionR\brevision\x120\n" +
 	"\x14discard_failed_retry\x18\x04 \x01(\bR\x12discardFailedRetry\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x05 \x01(\tR\trequestId\x12!\n" +
-	"\frequest_hash\x18\x06 \x01(\x06R\vrequestHash\"\xb0\x01\n" +
-	"\bRevision\x127\n" +
-	"\bsettings\x18\x01 \x01(\v2\x1b.millrace.facts.v1.SettingsR\bsettings\x12\x12\n" +
+	"\frequest_hash\x18\x06 \x01(\x06R\vrequestHash\"\xbf\x01\n" +
+	"\vJobRevision\x12:\n" +
+	"\bsettings\x18\x01 \x01(\v2\x1e.millrace.facts.v1.JobSettingsR\bsettings\x12\x12\n" +
 	"\x04spec\x18\x02 \x01(\fR\x04spec\x12\x18\n" +
-	"\auploads\x18\x03 \x01(\fR\auploads\x12\x1c\n" +
-	"\tuploading\x18\x04 \x01(\bR\tuploading\x12\x1f\n" +
-	"\aretries\x18\x05 \x01(\rB\x05\xaa\x01\x02\b\x01R\aretries\"\xc4\x01\n" +
+	"\auploads\x18\x03 \x01(\fR\auploads\x12%\n" +
+	"\x0eawaits_uploads\x18\x04 \x01(\bR\rawaitsUploads\x12\x1f\n" +
+	"\aretries\x18\x05 \x01(\rB\x05\xaa\x01\x02\b\x01R\aretries\"\xfb\x01\n" +
 	"\fJobRestarted\x12\x10\n" +
-	"\x03job\x18\x01 \x01(\x04R\x03job\x12*\n" +
-	"\x05cause\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\x05cause\x12)\n" +
-	"\x04time\x18\x03 \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12\x1a\n" +
-	"\bnumbered\x18\x04 \x01(\rR\bnumbered\x12/\n" +
-	"\x13lost_shuffle_server\x18\xca\x02 \x01(\tR\x11lostShuffleServer\"\x1e\n" +
-	"\n" +
-	"JobDropped\x12\x10\n" +
-	"\x03job\x18\x01 \x01(\x04R\x03job\"\"\n" +
-	"\x0eLettersDropped\x12\x10\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\x12H\n" +
+	"\x15type_widening_failure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\x13typeWideningFailure\x122\n" +
+	"\tslot_time\x18\x03 \x01(\v2\x15.millrace.v1.SlotTimeR\bslotTime\x12*\n" +
+	"\x11last_batch_number\x18\x04 \x01(\rR\x0flastBatchNumber\x12/\n" +
+	"\x13lost_shuffle_server\x18\xca\x02 \x01(\tR\x11lostShuffleServer\"&\n" +
+	"\x12JobProgressDropped\x12\x10\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\"&\n" +
+	"\x12DeadLettersDropped\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\"0\n" +
 	"\fJobForgotten\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\"!\n" +
 	"\vKeysDropped\x12\x12\n" +
-	"\x04jobs\x18\x01 \x03(\x04R\x04jobs\"H\n" +
-	"\n" +
-	"ReadingSet\x12\x0e\n" +
+	"\x04jobs\x18\x01 \x03(\x04R\x04jobs\"R\n" +
+	"\rHasReadersSet\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
-	"\x03job\x18\x02 \x01(\x04R\x03job\x12\x18\n" +
-	"\areading\x18\x03 \x01(\bR\areading\"-\n" +
-	"\aSkewSet\x12\x0e\n" +
+	"\x03job\x18\x02 \x01(\x04R\x03job\x12\x1f\n" +
+	"\vhas_readers\x18\x03 \x01(\bR\n" +
+	"hasReaders\"2\n" +
+	"\fClockSkewSet\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x12\n" +
 	"\x04skew\x18\x02 \x01(\x12R\x04skewBBZ9github.com/millrace/millrace/internal/gen/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
 
@@ -3183,32 +3182,32 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*LivenessSet)(nil),           // 5: millrace.facts.v1.LivenessSet
 	(*BanSet)(nil),                // 6: millrace.facts.v1.BanSet
 	(*JobAdded)(nil),              // 7: millrace.facts.v1.JobAdded
-	(*Settings)(nil),              // 8: millrace.facts.v1.Settings
-	(*Allowance)(nil),             // 9: millrace.facts.v1.Allowance
+	(*JobSettings)(nil),           // 8: millrace.facts.v1.JobSettings
+	(*BadRecordLimit)(nil),        // 9: millrace.facts.v1.BadRecordLimit
 	(*StoredSpec)(nil),            // 10: millrace.facts.v1.StoredSpec
 	(*FilesUploaded)(nil),         // 11: millrace.facts.v1.FilesUploaded
 	(*PauseSet)(nil),              // 12: millrace.facts.v1.PauseSet
-	(*HandedOut)(nil),             // 13: millrace.facts.v1.HandedOut
+	(*LeaseHighWaterSet)(nil),     // 13: millrace.facts.v1.LeaseHighWaterSet
 	(*RangeDone)(nil),             // 14: millrace.facts.v1.RangeDone
 	(*RangeFailed)(nil),           // 15: millrace.facts.v1.RangeFailed
 	(*RangeStarted)(nil),          // 16: millrace.facts.v1.RangeStarted
 	(*RangeCrashed)(nil),          // 17: millrace.facts.v1.RangeCrashed
 	(*LeaseLost)(nil),             // 18: millrace.facts.v1.LeaseLost
 	(*RangeSplit)(nil),            // 19: millrace.facts.v1.RangeSplit
-	(*RangePacked)(nil),           // 20: millrace.facts.v1.RangePacked
+	(*OutputsPacked)(nil),         // 20: millrace.facts.v1.OutputsPacked
 	(*ResultRead)(nil),            // 21: millrace.facts.v1.ResultRead
 	(*JobEnded)(nil),              // 22: millrace.facts.v1.JobEnded
-	(*Fault)(nil),                 // 23: millrace.facts.v1.Fault
+	(*JobFailure)(nil),            // 23: millrace.facts.v1.JobFailure
 	(*JobReopened)(nil),           // 24: millrace.facts.v1.JobReopened
-	(*Revision)(nil),              // 25: millrace.facts.v1.Revision
+	(*JobRevision)(nil),           // 25: millrace.facts.v1.JobRevision
 	(*JobRestarted)(nil),          // 26: millrace.facts.v1.JobRestarted
-	(*JobDropped)(nil),            // 27: millrace.facts.v1.JobDropped
-	(*LettersDropped)(nil),        // 28: millrace.facts.v1.LettersDropped
+	(*JobProgressDropped)(nil),    // 27: millrace.facts.v1.JobProgressDropped
+	(*DeadLettersDropped)(nil),    // 28: millrace.facts.v1.DeadLettersDropped
 	(*JobForgotten)(nil),          // 29: millrace.facts.v1.JobForgotten
 	(*KeysDropped)(nil),           // 30: millrace.facts.v1.KeysDropped
-	(*ReadingSet)(nil),            // 31: millrace.facts.v1.ReadingSet
-	(*SkewSet)(nil),               // 32: millrace.facts.v1.SkewSet
-	nil,                           // 33: millrace.facts.v1.Settings.LabelsEntry
+	(*HasReadersSet)(nil),         // 31: millrace.facts.v1.HasReadersSet
+	(*ClockSkewSet)(nil),          // 32: millrace.facts.v1.ClockSkewSet
+	nil,                           // 33: millrace.facts.v1.JobSettings.RequiredLabelsEntry
 	(*durationpb.Duration)(nil),   // 34: google.protobuf.Duration
 	(*millracev1.Limits)(nil),     // 35: millrace.v1.Limits
 	(*workv1.JobIdentity)(nil),    // 36: millrace.work.v1.JobIdentity
@@ -3234,74 +3233,74 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	4,  // 3: millrace.facts.v1.Fact.cordon_set:type_name -> millrace.facts.v1.CordonSet
 	7,  // 4: millrace.facts.v1.Fact.job_added:type_name -> millrace.facts.v1.JobAdded
 	12, // 5: millrace.facts.v1.Fact.pause_set:type_name -> millrace.facts.v1.PauseSet
-	13, // 6: millrace.facts.v1.Fact.handed_out:type_name -> millrace.facts.v1.HandedOut
+	13, // 6: millrace.facts.v1.Fact.lease_high_water_set:type_name -> millrace.facts.v1.LeaseHighWaterSet
 	14, // 7: millrace.facts.v1.Fact.range_done:type_name -> millrace.facts.v1.RangeDone
 	15, // 8: millrace.facts.v1.Fact.range_failed:type_name -> millrace.facts.v1.RangeFailed
-	20, // 9: millrace.facts.v1.Fact.range_packed:type_name -> millrace.facts.v1.RangePacked
+	20, // 9: millrace.facts.v1.Fact.outputs_packed:type_name -> millrace.facts.v1.OutputsPacked
 	21, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
 	22, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
 	29, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
 	30, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
 	11, // 14: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
 	19, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
-	28, // 16: millrace.facts.v1.Fact.letters_dropped:type_name -> millrace.facts.v1.LettersDropped
+	28, // 16: millrace.facts.v1.Fact.dead_letters_dropped:type_name -> millrace.facts.v1.DeadLettersDropped
 	24, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
 	6,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
 	26, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
-	31, // 20: millrace.facts.v1.Fact.reading_set:type_name -> millrace.facts.v1.ReadingSet
-	32, // 21: millrace.facts.v1.Fact.skew_set:type_name -> millrace.facts.v1.SkewSet
+	31, // 20: millrace.facts.v1.Fact.has_readers_set:type_name -> millrace.facts.v1.HasReadersSet
+	32, // 21: millrace.facts.v1.Fact.clock_skew_set:type_name -> millrace.facts.v1.ClockSkewSet
 	17, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
 	16, // 23: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
-	27, // 24: millrace.facts.v1.Fact.job_dropped:type_name -> millrace.facts.v1.JobDropped
+	27, // 24: millrace.facts.v1.Fact.job_progress_dropped:type_name -> millrace.facts.v1.JobProgressDropped
 	18, // 25: millrace.facts.v1.Fact.lease_lost:type_name -> millrace.facts.v1.LeaseLost
 	5,  // 26: millrace.facts.v1.Fact.liveness_set:type_name -> millrace.facts.v1.LivenessSet
-	8,  // 27: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.Settings
-	34, // 28: millrace.facts.v1.Settings.delay:type_name -> google.protobuf.Duration
-	35, // 29: millrace.facts.v1.Settings.limits:type_name -> millrace.v1.Limits
-	9,  // 30: millrace.facts.v1.Settings.max_bad:type_name -> millrace.facts.v1.Allowance
-	34, // 31: millrace.facts.v1.Settings.keep_for:type_name -> google.protobuf.Duration
-	33, // 32: millrace.facts.v1.Settings.labels:type_name -> millrace.facts.v1.Settings.LabelsEntry
-	10, // 33: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
-	36, // 34: millrace.facts.v1.Settings.identity:type_name -> millrace.work.v1.JobIdentity
-	35, // 35: millrace.facts.v1.Settings.planned_limits:type_name -> millrace.v1.Limits
-	37, // 36: millrace.facts.v1.Settings.step_limits:type_name -> millrace.v1.StepLimits
-	37, // 37: millrace.facts.v1.Settings.planned_step_limits:type_name -> millrace.v1.StepLimits
-	38, // 38: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
+	8,  // 27: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
+	34, // 28: millrace.facts.v1.JobSettings.start_delay:type_name -> google.protobuf.Duration
+	35, // 29: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
+	9,  // 30: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
+	34, // 31: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration
+	33, // 32: millrace.facts.v1.JobSettings.required_labels:type_name -> millrace.facts.v1.JobSettings.RequiredLabelsEntry
+	10, // 33: millrace.facts.v1.JobSettings.spec_overflow:type_name -> millrace.facts.v1.StoredSpec
+	36, // 34: millrace.facts.v1.JobSettings.identity:type_name -> millrace.work.v1.JobIdentity
+	35, // 35: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
+	37, // 36: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
+	37, // 37: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
+	38, // 38: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
 	39, // 39: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
 	38, // 40: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
 	40, // 41: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
 	41, // 42: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
 	34, // 43: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	42, // 44: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
-	40, // 45: millrace.facts.v1.RangeDone.letters:type_name -> millrace.work.v1.Output
-	43, // 46: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
+	42, // 44: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
+	40, // 45: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
+	43, // 46: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
 	44, // 47: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	22, // 48: millrace.facts.v1.RangeDone.ends_job:type_name -> millrace.facts.v1.JobEnded
+	22, // 48: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
 	45, // 49: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
 	38, // 50: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
 	46, // 51: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
 	42, // 52: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	47, // 53: millrace.facts.v1.RangeFailed.postponed:type_name -> millrace.work.v1.PostponedRetry
+	47, // 53: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
 	38, // 54: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
 	45, // 55: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
 	39, // 56: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
 	38, // 57: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
 	38, // 58: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	38, // 59: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
+	38, // 59: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
 	38, // 60: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
 	48, // 61: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	23, // 62: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
-	43, // 63: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
-	46, // 64: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
-	42, // 65: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
-	39, // 66: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
-	38, // 67: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
-	49, // 68: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
-	50, // 69: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
-	25, // 70: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.Revision
-	8,  // 71: millrace.facts.v1.Revision.settings:type_name -> millrace.facts.v1.Settings
-	42, // 72: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
-	43, // 73: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
+	23, // 62: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
+	43, // 63: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
+	46, // 64: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
+	42, // 65: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
+	39, // 66: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
+	38, // 67: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
+	49, // 68: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
+	50, // 69: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
+	25, // 70: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
+	8,  // 71: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
+	42, // 72: millrace.facts.v1.JobRestarted.type_widening_failure:type_name -> millrace.v1.Failure
+	43, // 73: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
 	74, // [74:74] is the sub-list for method output_type
 	74, // [74:74] is the sub-list for method input_type
 	74, // [74:74] is the sub-list for extension type_name
@@ -3321,25 +3320,25 @@ func file_millrace_facts_v1_facts_proto_init() {
 		(*Fact_CordonSet)(nil),
 		(*Fact_JobAdded)(nil),
 		(*Fact_PauseSet)(nil),
-		(*Fact_HandedOut)(nil),
+		(*Fact_LeaseHighWaterSet)(nil),
 		(*Fact_RangeDone)(nil),
 		(*Fact_RangeFailed)(nil),
-		(*Fact_RangePacked)(nil),
+		(*Fact_OutputsPacked)(nil),
 		(*Fact_ResultRead)(nil),
 		(*Fact_JobEnded)(nil),
 		(*Fact_JobForgotten)(nil),
 		(*Fact_KeysDropped)(nil),
 		(*Fact_FilesUploaded)(nil),
 		(*Fact_RangeSplit)(nil),
-		(*Fact_LettersDropped)(nil),
+		(*Fact_DeadLettersDropped)(nil),
 		(*Fact_JobReopened)(nil),
 		(*Fact_BanSet)(nil),
 		(*Fact_JobRestarted)(nil),
-		(*Fact_ReadingSet)(nil),
-		(*Fact_SkewSet)(nil),
+		(*Fact_HasReadersSet)(nil),
+		(*Fact_ClockSkewSet)(nil),
 		(*Fact_RangeCrashed)(nil),
 		(*Fact_RangeStarted)(nil),
-		(*Fact_JobDropped)(nil),
+		(*Fact_JobProgressDropped)(nil),
 		(*Fact_LeaseLost)(nil),
 		(*Fact_LivenessSet)(nil),
 	}

@@ -25,27 +25,27 @@ const (
 
 // Snapshot is the result of all facts up to an entry of the log.
 //
-// The messages in this file store the types of the same names in coordinator/ledger/state, which
+// The messages in this file store the corresponding types of coordinator/ledger/state, which
 // explain their fields. Times are in nanoseconds since 1970, and durations in nanoseconds. A list
 // of bounds holds two numbers for each range, ascending: its first position, and the one after its
 // last.
 type Snapshot struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Facts         uint64                 `protobuf:"varint,1,opt,name=facts" json:"facts,omitempty"`
-	Terms         []*Term                `protobuf:"bytes,2,rep,name=terms" json:"terms,omitempty"`
-	LastJob       uint64                 `protobuf:"varint,3,opt,name=last_job,json=lastJob" json:"last_job,omitempty"`
-	Jobs          []*Job                 `protobuf:"bytes,4,rep,name=jobs" json:"jobs,omitempty"`
-	Keys          []*Key                 `protobuf:"bytes,5,rep,name=keys" json:"keys,omitempty"`
-	Cordoned      []string               `protobuf:"bytes,6,rep,name=cordoned" json:"cordoned,omitempty"`
-	Workers       []string               `protobuf:"bytes,7,rep,name=workers" json:"workers,omitempty"`
-	Banned        []string               `protobuf:"bytes,8,rep,name=banned" json:"banned,omitempty"`
-	Certified     []*Certified           `protobuf:"bytes,9,rep,name=certified" json:"certified,omitempty"`
-	Skew          int64                  `protobuf:"zigzag64,10,opt,name=skew" json:"skew,omitempty"`
-	SkewedAt      int64                  `protobuf:"varint,11,opt,name=skewed_at,json=skewedAt" json:"skewed_at,omitempty"`
-	HasStandby    bool                   `protobuf:"varint,12,opt,name=has_standby,json=hasStandby" json:"has_standby,omitempty"`
-	LacksWorkers  bool                   `protobuf:"varint,13,opt,name=lacks_workers,json=lacksWorkers" json:"lacks_workers,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	FactCount          uint64                 `protobuf:"varint,1,opt,name=fact_count,json=factCount" json:"fact_count,omitempty"`
+	Terms              []*TermStart           `protobuf:"bytes,2,rep,name=terms" json:"terms,omitempty"`
+	LastJobId          uint64                 `protobuf:"varint,3,opt,name=last_job_id,json=lastJobId" json:"last_job_id,omitempty"`
+	Jobs               []*Job                 `protobuf:"bytes,4,rep,name=jobs" json:"jobs,omitempty"`
+	Keys               []*SubmissionKey       `protobuf:"bytes,5,rep,name=keys" json:"keys,omitempty"`
+	CordonedWorkers    []string               `protobuf:"bytes,6,rep,name=cordoned_workers,json=cordonedWorkers" json:"cordoned_workers,omitempty"`
+	Workers            []string               `protobuf:"bytes,7,rep,name=workers" json:"workers,omitempty"`
+	BannedCredentials  []string               `protobuf:"bytes,8,rep,name=banned_credentials,json=bannedCredentials" json:"banned_credentials,omitempty"`
+	WorkerCertificates []*WorkerCertificate   `protobuf:"bytes,9,rep,name=worker_certificates,json=workerCertificates" json:"worker_certificates,omitempty"`
+	ClockSkew          int64                  `protobuf:"zigzag64,10,opt,name=clock_skew,json=clockSkew" json:"clock_skew,omitempty"`
+	SkewMeasuredAt     int64                  `protobuf:"varint,11,opt,name=skew_measured_at,json=skewMeasuredAt" json:"skew_measured_at,omitempty"`
+	HasStandby         bool                   `protobuf:"varint,12,opt,name=has_standby,json=hasStandby" json:"has_standby,omitempty"`
+	LacksWorkers       bool                   `protobuf:"varint,13,opt,name=lacks_workers,json=lacksWorkers" json:"lacks_workers,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Snapshot) Reset() {
@@ -78,23 +78,23 @@ func (*Snapshot) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{0}
 }
 
-func (x *Snapshot) GetFacts() uint64 {
+func (x *Snapshot) GetFactCount() uint64 {
 	if x != nil {
-		return x.Facts
+		return x.FactCount
 	}
 	return 0
 }
 
-func (x *Snapshot) GetTerms() []*Term {
+func (x *Snapshot) GetTerms() []*TermStart {
 	if x != nil {
 		return x.Terms
 	}
 	return nil
 }
 
-func (x *Snapshot) GetLastJob() uint64 {
+func (x *Snapshot) GetLastJobId() uint64 {
 	if x != nil {
-		return x.LastJob
+		return x.LastJobId
 	}
 	return 0
 }
@@ -106,16 +106,16 @@ func (x *Snapshot) GetJobs() []*Job {
 	return nil
 }
 
-func (x *Snapshot) GetKeys() []*Key {
+func (x *Snapshot) GetKeys() []*SubmissionKey {
 	if x != nil {
 		return x.Keys
 	}
 	return nil
 }
 
-func (x *Snapshot) GetCordoned() []string {
+func (x *Snapshot) GetCordonedWorkers() []string {
 	if x != nil {
-		return x.Cordoned
+		return x.CordonedWorkers
 	}
 	return nil
 }
@@ -127,30 +127,30 @@ func (x *Snapshot) GetWorkers() []string {
 	return nil
 }
 
-func (x *Snapshot) GetBanned() []string {
+func (x *Snapshot) GetBannedCredentials() []string {
 	if x != nil {
-		return x.Banned
+		return x.BannedCredentials
 	}
 	return nil
 }
 
-func (x *Snapshot) GetCertified() []*Certified {
+func (x *Snapshot) GetWorkerCertificates() []*WorkerCertificate {
 	if x != nil {
-		return x.Certified
+		return x.WorkerCertificates
 	}
 	return nil
 }
 
-func (x *Snapshot) GetSkew() int64 {
+func (x *Snapshot) GetClockSkew() int64 {
 	if x != nil {
-		return x.Skew
+		return x.ClockSkew
 	}
 	return 0
 }
 
-func (x *Snapshot) GetSkewedAt() int64 {
+func (x *Snapshot) GetSkewMeasuredAt() int64 {
 	if x != nil {
-		return x.SkewedAt
+		return x.SkewMeasuredAt
 	}
 	return 0
 }
@@ -169,29 +169,29 @@ func (x *Snapshot) GetLacksWorkers() bool {
 	return false
 }
 
-// Term marks the start of a leader's term.
-type Term struct {
+// TermStart marks the start of a leader's term.
+type TermStart struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Number        uint64                 `protobuf:"varint,1,opt,name=number" json:"number,omitempty"`
-	Facts         uint64                 `protobuf:"varint,2,opt,name=facts" json:"facts,omitempty"`
+	FactsBefore   uint64                 `protobuf:"varint,2,opt,name=facts_before,json=factsBefore" json:"facts_before,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Term) Reset() {
-	*x = Term{}
+func (x *TermStart) Reset() {
+	*x = TermStart{}
 	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Term) String() string {
+func (x *TermStart) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Term) ProtoMessage() {}
+func (*TermStart) ProtoMessage() {}
 
-func (x *Term) ProtoReflect() protoreflect.Message {
+func (x *TermStart) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -203,55 +203,55 @@ func (x *Term) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Term.ProtoReflect.Descriptor instead.
-func (*Term) Descriptor() ([]byte, []int) {
+// Deprecated: Use TermStart.ProtoReflect.Descriptor instead.
+func (*TermStart) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{1}
 }
 
-func (x *Term) GetNumber() uint64 {
+func (x *TermStart) GetNumber() uint64 {
 	if x != nil {
 		return x.Number
 	}
 	return 0
 }
 
-func (x *Term) GetFacts() uint64 {
+func (x *TermStart) GetFactsBefore() uint64 {
 	if x != nil {
-		return x.Facts
+		return x.FactsBefore
 	}
 	return 0
 }
 
-// Key makes a submission idempotent.
-type Key struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name" json:"name,omitempty"`
-	User          string                 `protobuf:"bytes,2,opt,name=user" json:"user,omitempty"`
-	Job           uint64                 `protobuf:"varint,3,opt,name=job" json:"job,omitempty"`
-	Gone          int64                  `protobuf:"varint,5,opt,name=gone" json:"gone,omitempty"`
-	Temporary     bool                   `protobuf:"varint,6,opt,name=temporary" json:"temporary,omitempty"`
-	Identity      *workv1.JobIdentity    `protobuf:"bytes,7,opt,name=identity" json:"identity,omitempty"`
-	Complete      bool                   `protobuf:"varint,8,opt,name=complete" json:"complete,omitempty"`
-	RequestHash   uint64                 `protobuf:"fixed64,9,opt,name=request_hash,json=requestHash" json:"request_hash,omitempty"`
-	RequestId     string                 `protobuf:"bytes,10,opt,name=request_id,json=requestId" json:"request_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+// SubmissionKey makes a submission idempotent.
+type SubmissionKey struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Name           string                 `protobuf:"bytes,1,opt,name=name" json:"name,omitempty"`
+	User           string                 `protobuf:"bytes,2,opt,name=user" json:"user,omitempty"`
+	Job            uint64                 `protobuf:"varint,3,opt,name=job" json:"job,omitempty"`
+	JobForgottenAt int64                  `protobuf:"varint,5,opt,name=job_forgotten_at,json=jobForgottenAt" json:"job_forgotten_at,omitempty"`
+	IsTemporary    bool                   `protobuf:"varint,6,opt,name=is_temporary,json=isTemporary" json:"is_temporary,omitempty"`
+	Identity       *workv1.JobIdentity    `protobuf:"bytes,7,opt,name=identity" json:"identity,omitempty"`
+	JobSucceeded   bool                   `protobuf:"varint,8,opt,name=job_succeeded,json=jobSucceeded" json:"job_succeeded,omitempty"`
+	RequestHash    uint64                 `protobuf:"fixed64,9,opt,name=request_hash,json=requestHash" json:"request_hash,omitempty"`
+	RequestId      string                 `protobuf:"bytes,10,opt,name=request_id,json=requestId" json:"request_id,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
-func (x *Key) Reset() {
-	*x = Key{}
+func (x *SubmissionKey) Reset() {
+	*x = SubmissionKey{}
 	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Key) String() string {
+func (x *SubmissionKey) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Key) ProtoMessage() {}
+func (*SubmissionKey) ProtoMessage() {}
 
-func (x *Key) ProtoReflect() protoreflect.Message {
+func (x *SubmissionKey) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -263,97 +263,97 @@ func (x *Key) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Key.ProtoReflect.Descriptor instead.
-func (*Key) Descriptor() ([]byte, []int) {
+// Deprecated: Use SubmissionKey.ProtoReflect.Descriptor instead.
+func (*SubmissionKey) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *Key) GetName() string {
+func (x *SubmissionKey) GetName() string {
 	if x != nil {
 		return x.Name
 	}
 	return ""
 }
 
-func (x *Key) GetUser() string {
+func (x *SubmissionKey) GetUser() string {
 	if x != nil {
 		return x.User
 	}
 	return ""
 }
 
-func (x *Key) GetJob() uint64 {
+func (x *SubmissionKey) GetJob() uint64 {
 	if x != nil {
 		return x.Job
 	}
 	return 0
 }
 
-func (x *Key) GetGone() int64 {
+func (x *SubmissionKey) GetJobForgottenAt() int64 {
 	if x != nil {
-		return x.Gone
+		return x.JobForgottenAt
 	}
 	return 0
 }
 
-func (x *Key) GetTemporary() bool {
+func (x *SubmissionKey) GetIsTemporary() bool {
 	if x != nil {
-		return x.Temporary
+		return x.IsTemporary
 	}
 	return false
 }
 
-func (x *Key) GetIdentity() *workv1.JobIdentity {
+func (x *SubmissionKey) GetIdentity() *workv1.JobIdentity {
 	if x != nil {
 		return x.Identity
 	}
 	return nil
 }
 
-func (x *Key) GetComplete() bool {
+func (x *SubmissionKey) GetJobSucceeded() bool {
 	if x != nil {
-		return x.Complete
+		return x.JobSucceeded
 	}
 	return false
 }
 
-func (x *Key) GetRequestHash() uint64 {
+func (x *SubmissionKey) GetRequestHash() uint64 {
 	if x != nil {
 		return x.RequestHash
 	}
 	return 0
 }
 
-func (x *Key) GetRequestId() string {
+func (x *SubmissionKey) GetRequestId() string {
 	if x != nil {
 		return x.RequestId
 	}
 	return ""
 }
 
-// Certified is a worker with the name in its certificate.
-type Certified struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Worker        string                 `protobuf:"bytes,1,opt,name=worker" json:"worker,omitempty"`
-	Certificate   string                 `protobuf:"bytes,2,opt,name=certificate" json:"certificate,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+// WorkerCertificate pairs a worker with the name in its certificate.
+type WorkerCertificate struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Worker          string                 `protobuf:"bytes,1,opt,name=worker" json:"worker,omitempty"`
+	CertificateName string                 `protobuf:"bytes,2,opt,name=certificate_name,json=certificateName" json:"certificate_name,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
-func (x *Certified) Reset() {
-	*x = Certified{}
+func (x *WorkerCertificate) Reset() {
+	*x = WorkerCertificate{}
 	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Certified) String() string {
+func (x *WorkerCertificate) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Certified) ProtoMessage() {}
+func (*WorkerCertificate) ProtoMessage() {}
 
-func (x *Certified) ProtoReflect() protoreflect.Message {
+func (x *WorkerCertificate) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -365,21 +365,21 @@ func (x *Certified) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Certified.ProtoReflect.Descriptor instead.
-func (*Certified) Descriptor() ([]byte, []int) {
+// Deprecated: Use WorkerCertificate.ProtoReflect.Descriptor instead.
+func (*WorkerCertificate) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *Certified) GetWorker() string {
+func (x *WorkerCertificate) GetWorker() string {
 	if x != nil {
 		return x.Worker
 	}
 	return ""
 }
 
-func (x *Certified) GetCertificate() string {
+func (x *WorkerCertificate) GetCertificateName() string {
 	if x != nil {
-		return x.Certificate
+		return x.CertificateName
 	}
 	return ""
 }
@@ -388,57 +388,57 @@ func (x *Certified) GetCertificate() string {
 type Job struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The submission.
-	Id        uint64    `protobuf:"varint,1,opt,name=id" json:"id,omitempty"`
-	Key       string    `protobuf:"bytes,2,opt,name=key" json:"key,omitempty"`
-	Settings  *Settings `protobuf:"bytes,3,opt,name=settings" json:"settings,omitempty"`
-	Spec      []byte    `protobuf:"bytes,4,opt,name=spec" json:"spec,omitempty"`
-	PlanOnly  bool      `protobuf:"varint,5,opt,name=plan_only,json=planOnly" json:"plan_only,omitempty"`
-	Uploads   []byte    `protobuf:"bytes,6,opt,name=uploads" json:"uploads,omitempty"`
-	Uploading bool      `protobuf:"varint,7,opt,name=uploading" json:"uploading,omitempty"`
-	Submitted int64     `protobuf:"varint,8,opt,name=submitted" json:"submitted,omitempty"`
+	Id            uint64       `protobuf:"varint,1,opt,name=id" json:"id,omitempty"`
+	Key           string       `protobuf:"bytes,2,opt,name=key" json:"key,omitempty"`
+	Settings      *JobSettings `protobuf:"bytes,3,opt,name=settings" json:"settings,omitempty"`
+	Spec          []byte       `protobuf:"bytes,4,opt,name=spec" json:"spec,omitempty"`
+	PlanOnly      bool         `protobuf:"varint,5,opt,name=plan_only,json=planOnly" json:"plan_only,omitempty"`
+	Uploads       []byte       `protobuf:"bytes,6,opt,name=uploads" json:"uploads,omitempty"`
+	AwaitsUploads bool         `protobuf:"varint,7,opt,name=awaits_uploads,json=awaitsUploads" json:"awaits_uploads,omitempty"`
+	SubmittedAt   int64        `protobuf:"varint,8,opt,name=submitted_at,json=submittedAt" json:"submitted_at,omitempty"`
 	// The job's progress.
-	Phase       millracev1.JobState  `protobuf:"varint,9,opt,name=phase,enum=millrace.v1.JobState" json:"phase,omitempty"`
-	Paused      bool                 `protobuf:"varint,10,opt,name=paused" json:"paused,omitempty"`
-	Pauses      *Pauses              `protobuf:"bytes,11,opt,name=pauses" json:"pauses,omitempty"`
-	Ended       int64                `protobuf:"varint,12,opt,name=ended" json:"ended,omitempty"`
-	Fault       *Fault               `protobuf:"bytes,13,opt,name=fault" json:"fault,omitempty"`
-	Plan        *workv1.Plan         `protobuf:"bytes,14,opt,name=plan" json:"plan,omitempty"`
-	Fragments   int64                `protobuf:"varint,15,opt,name=fragments" json:"fragments,omitempty"`
-	Stages      []*Stage             `protobuf:"bytes,16,rep,name=stages" json:"stages,omitempty"`
-	Retries     int64                `protobuf:"varint,17,opt,name=retries" json:"retries,omitempty"`
-	Repeats     int64                `protobuf:"varint,60,opt,name=repeats" json:"repeats,omitempty"`
-	Time        *millracev1.SlotTime `protobuf:"bytes,18,opt,name=time" json:"time,omitempty"`
-	Read        int64                `protobuf:"varint,19,opt,name=read" json:"read,omitempty"`
-	ReadOutputs int64                `protobuf:"varint,20,opt,name=read_outputs,json=readOutputs" json:"read_outputs,omitempty"`
-	Crashes     uint32               `protobuf:"varint,38,opt,name=crashes" json:"crashes,omitempty"`
+	Phase              millracev1.JobState  `protobuf:"varint,9,opt,name=phase,enum=millrace.v1.JobState" json:"phase,omitempty"`
+	IsPaused           bool                 `protobuf:"varint,10,opt,name=is_paused,json=isPaused" json:"is_paused,omitempty"`
+	PauseClock         *PauseClock          `protobuf:"bytes,11,opt,name=pause_clock,json=pauseClock" json:"pause_clock,omitempty"`
+	EndedAt            int64                `protobuf:"varint,12,opt,name=ended_at,json=endedAt" json:"ended_at,omitempty"`
+	Failure            *JobFailure          `protobuf:"bytes,13,opt,name=failure" json:"failure,omitempty"`
+	Plan               *workv1.Plan         `protobuf:"bytes,14,opt,name=plan" json:"plan,omitempty"`
+	FragmentCount      int64                `protobuf:"varint,15,opt,name=fragment_count,json=fragmentCount" json:"fragment_count,omitempty"`
+	Stages             []*Stage             `protobuf:"bytes,16,rep,name=stages" json:"stages,omitempty"`
+	Retries            int64                `protobuf:"varint,17,opt,name=retries" json:"retries,omitempty"`
+	UserVisibleRetries int64                `protobuf:"varint,60,opt,name=user_visible_retries,json=userVisibleRetries" json:"user_visible_retries,omitempty"`
+	SlotTime           *millracev1.SlotTime `protobuf:"bytes,18,opt,name=slot_time,json=slotTime" json:"slot_time,omitempty"`
+	ResultReadPosition int64                `protobuf:"varint,19,opt,name=result_read_position,json=resultReadPosition" json:"result_read_position,omitempty"`
+	ResultOutputsRead  int64                `protobuf:"varint,20,opt,name=result_outputs_read,json=resultOutputsRead" json:"result_outputs_read,omitempty"`
+	WorkerCrashCount   uint32               `protobuf:"varint,38,opt,name=worker_crash_count,json=workerCrashCount" json:"worker_crash_count,omitempty"`
 	// Bad records.
-	Skips        []*millracev1.Failure `protobuf:"bytes,21,rep,name=skips" json:"skips,omitempty"`
-	Breaks       []*millracev1.Failure `protobuf:"bytes,22,rep,name=breaks" json:"breaks,omitempty"`
-	Letters      *Stage                `protobuf:"bytes,23,opt,name=letters" json:"letters,omitempty"`
-	BrokenBounds []int64               `protobuf:"varint,24,rep,packed,name=broken_bounds,json=brokenBounds" json:"broken_bounds,omitempty"`
-	GoneBounds   []int64               `protobuf:"varint,25,rep,packed,name=gone_bounds,json=goneBounds" json:"gone_bounds,omitempty"`
+	SkippedRecordReports []*millracev1.Failure `protobuf:"bytes,21,rep,name=skipped_record_reports,json=skippedRecordReports" json:"skipped_record_reports,omitempty"`
+	FailedRecordReports  []*millracev1.Failure `protobuf:"bytes,22,rep,name=failed_record_reports,json=failedRecordReports" json:"failed_record_reports,omitempty"`
+	DeadLetters          *Stage                `protobuf:"bytes,23,opt,name=dead_letters,json=deadLetters" json:"dead_letters,omitempty"`
+	FailedRecordBounds   []int64               `protobuf:"varint,24,rep,packed,name=failed_record_bounds,json=failedRecordBounds" json:"failed_record_bounds,omitempty"`
+	RetriedBounds        []int64               `protobuf:"varint,25,rep,packed,name=retried_bounds,json=retriedBounds" json:"retried_bounds,omitempty"`
 	// Retries and restarts of the whole job.
-	Reopened           int64                  `protobuf:"varint,26,opt,name=reopened" json:"reopened,omitempty"`
-	Again              int64                  `protobuf:"varint,27,opt,name=again" json:"again,omitempty"`
-	Replanned          int64                  `protobuf:"varint,28,opt,name=replanned" json:"replanned,omitempty"`
-	RestartedBy        *millracev1.Failure    `protobuf:"bytes,29,opt,name=restarted_by,json=restartedBy" json:"restarted_by,omitempty"`
-	LostShuffleServer  string                 `protobuf:"bytes,330,opt,name=lost_shuffle_server,json=lostShuffleServer" json:"lost_shuffle_server,omitempty"`
-	LostShuffleServers uint32                 `protobuf:"varint,331,opt,name=lost_shuffle_servers,json=lostShuffleServers" json:"lost_shuffle_servers,omitempty"`
-	RestartedAt        []*workv1.LakeSnapshot `protobuf:"bytes,510,rep,name=restarted_at,json=restartedAt" json:"restarted_at,omitempty"`
-	Resumable          bool                   `protobuf:"varint,30,opt,name=resumable" json:"resumable,omitempty"`
-	Numbered           uint32                 `protobuf:"varint,31,opt,name=numbered" json:"numbered,omitempty"`
-	EarlierRetries     int64                  `protobuf:"varint,32,opt,name=earlier_retries,json=earlierRetries" json:"earlier_retries,omitempty"`
-	Rested             int64                  `protobuf:"varint,33,opt,name=rested" json:"rested,omitempty"`
-	RequiredFacts      uint64                 `protobuf:"varint,34,opt,name=required_facts,json=requiredFacts" json:"required_facts,omitempty"`
-	Before             *Before                `protobuf:"bytes,35,opt,name=before" json:"before,omitempty"`
-	Commits            []*workv1.Commit       `protobuf:"bytes,45,rep,name=commits" json:"commits,omitempty"`
-	Suspended          *Before                `protobuf:"bytes,46,opt,name=suspended" json:"suspended,omitempty"`
-	SupersededBy       uint64                 `protobuf:"varint,47,opt,name=superseded_by,json=supersededBy" json:"superseded_by,omitempty"`
+	ReopenedAt            int64                  `protobuf:"varint,26,opt,name=reopened_at,json=reopenedAt" json:"reopened_at,omitempty"`
+	DeadLetterRetryCount  int64                  `protobuf:"varint,27,opt,name=dead_letter_retry_count,json=deadLetterRetryCount" json:"dead_letter_retry_count,omitempty"`
+	RetryFromScratchCount int64                  `protobuf:"varint,28,opt,name=retry_from_scratch_count,json=retryFromScratchCount" json:"retry_from_scratch_count,omitempty"`
+	TypeWideningFailure   *millracev1.Failure    `protobuf:"bytes,29,opt,name=type_widening_failure,json=typeWideningFailure" json:"type_widening_failure,omitempty"`
+	LostShuffleServer     string                 `protobuf:"bytes,330,opt,name=lost_shuffle_server,json=lostShuffleServer" json:"lost_shuffle_server,omitempty"`
+	ShuffleLossRestarts   uint32                 `protobuf:"varint,331,opt,name=shuffle_loss_restarts,json=shuffleLossRestarts" json:"shuffle_loss_restarts,omitempty"`
+	PinnedTableSnapshots  []*workv1.LakeSnapshot `protobuf:"bytes,510,rep,name=pinned_table_snapshots,json=pinnedTableSnapshots" json:"pinned_table_snapshots,omitempty"`
+	IsResumable           bool                   `protobuf:"varint,30,opt,name=is_resumable,json=isResumable" json:"is_resumable,omitempty"`
+	LastBatchNumber       uint32                 `protobuf:"varint,31,opt,name=last_batch_number,json=lastBatchNumber" json:"last_batch_number,omitempty"`
+	RetriesBeforeReopen   int64                  `protobuf:"varint,32,opt,name=retries_before_reopen,json=retriesBeforeReopen" json:"retries_before_reopen,omitempty"`
+	TimeAwaitingRetry     int64                  `protobuf:"varint,33,opt,name=time_awaiting_retry,json=timeAwaitingRetry" json:"time_awaiting_retry,omitempty"`
+	RequiredFacts         uint64                 `protobuf:"varint,34,opt,name=required_facts,json=requiredFacts" json:"required_facts,omitempty"`
+	ProgressBeforeRetry   *SavedProgress         `protobuf:"bytes,35,opt,name=progress_before_retry,json=progressBeforeRetry" json:"progress_before_retry,omitempty"`
+	Commits               []*workv1.Commit       `protobuf:"bytes,45,rep,name=commits" json:"commits,omitempty"`
+	SuspendedRetry        *SavedProgress         `protobuf:"bytes,46,opt,name=suspended_retry,json=suspendedRetry" json:"suspended_retry,omitempty"`
+	SupersededBy          uint64                 `protobuf:"varint,47,opt,name=superseded_by,json=supersededBy" json:"superseded_by,omitempty"`
 	// Readers.
-	Reading       bool  `protobuf:"varint,36,opt,name=reading" json:"reading,omitempty"`
-	LastRead      int64 `protobuf:"varint,37,opt,name=last_read,json=lastRead" json:"last_read,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	HasReaders       bool  `protobuf:"varint,36,opt,name=has_readers,json=hasReaders" json:"has_readers,omitempty"`
+	ReadersChangedAt int64 `protobuf:"varint,37,opt,name=readers_changed_at,json=readersChangedAt" json:"readers_changed_at,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Job) Reset() {
@@ -485,7 +485,7 @@ func (x *Job) GetKey() string {
 	return ""
 }
 
-func (x *Job) GetSettings() *Settings {
+func (x *Job) GetSettings() *JobSettings {
 	if x != nil {
 		return x.Settings
 	}
@@ -513,16 +513,16 @@ func (x *Job) GetUploads() []byte {
 	return nil
 }
 
-func (x *Job) GetUploading() bool {
+func (x *Job) GetAwaitsUploads() bool {
 	if x != nil {
-		return x.Uploading
+		return x.AwaitsUploads
 	}
 	return false
 }
 
-func (x *Job) GetSubmitted() int64 {
+func (x *Job) GetSubmittedAt() int64 {
 	if x != nil {
-		return x.Submitted
+		return x.SubmittedAt
 	}
 	return 0
 }
@@ -534,30 +534,30 @@ func (x *Job) GetPhase() millracev1.JobState {
 	return millracev1.JobState(0)
 }
 
-func (x *Job) GetPaused() bool {
+func (x *Job) GetIsPaused() bool {
 	if x != nil {
-		return x.Paused
+		return x.IsPaused
 	}
 	return false
 }
 
-func (x *Job) GetPauses() *Pauses {
+func (x *Job) GetPauseClock() *PauseClock {
 	if x != nil {
-		return x.Pauses
+		return x.PauseClock
 	}
 	return nil
 }
 
-func (x *Job) GetEnded() int64 {
+func (x *Job) GetEndedAt() int64 {
 	if x != nil {
-		return x.Ended
+		return x.EndedAt
 	}
 	return 0
 }
 
-func (x *Job) GetFault() *Fault {
+func (x *Job) GetFailure() *JobFailure {
 	if x != nil {
-		return x.Fault
+		return x.Failure
 	}
 	return nil
 }
@@ -569,9 +569,9 @@ func (x *Job) GetPlan() *workv1.Plan {
 	return nil
 }
 
-func (x *Job) GetFragments() int64 {
+func (x *Job) GetFragmentCount() int64 {
 	if x != nil {
-		return x.Fragments
+		return x.FragmentCount
 	}
 	return 0
 }
@@ -590,100 +590,100 @@ func (x *Job) GetRetries() int64 {
 	return 0
 }
 
-func (x *Job) GetRepeats() int64 {
+func (x *Job) GetUserVisibleRetries() int64 {
 	if x != nil {
-		return x.Repeats
+		return x.UserVisibleRetries
 	}
 	return 0
 }
 
-func (x *Job) GetTime() *millracev1.SlotTime {
+func (x *Job) GetSlotTime() *millracev1.SlotTime {
 	if x != nil {
-		return x.Time
+		return x.SlotTime
 	}
 	return nil
 }
 
-func (x *Job) GetRead() int64 {
+func (x *Job) GetResultReadPosition() int64 {
 	if x != nil {
-		return x.Read
+		return x.ResultReadPosition
 	}
 	return 0
 }
 
-func (x *Job) GetReadOutputs() int64 {
+func (x *Job) GetResultOutputsRead() int64 {
 	if x != nil {
-		return x.ReadOutputs
+		return x.ResultOutputsRead
 	}
 	return 0
 }
 
-func (x *Job) GetCrashes() uint32 {
+func (x *Job) GetWorkerCrashCount() uint32 {
 	if x != nil {
-		return x.Crashes
+		return x.WorkerCrashCount
 	}
 	return 0
 }
 
-func (x *Job) GetSkips() []*millracev1.Failure {
+func (x *Job) GetSkippedRecordReports() []*millracev1.Failure {
 	if x != nil {
-		return x.Skips
+		return x.SkippedRecordReports
 	}
 	return nil
 }
 
-func (x *Job) GetBreaks() []*millracev1.Failure {
+func (x *Job) GetFailedRecordReports() []*millracev1.Failure {
 	if x != nil {
-		return x.Breaks
+		return x.FailedRecordReports
 	}
 	return nil
 }
 
-func (x *Job) GetLetters() *Stage {
+func (x *Job) GetDeadLetters() *Stage {
 	if x != nil {
-		return x.Letters
+		return x.DeadLetters
 	}
 	return nil
 }
 
-func (x *Job) GetBrokenBounds() []int64 {
+func (x *Job) GetFailedRecordBounds() []int64 {
 	if x != nil {
-		return x.BrokenBounds
+		return x.FailedRecordBounds
 	}
 	return nil
 }
 
-func (x *Job) GetGoneBounds() []int64 {
+func (x *Job) GetRetriedBounds() []int64 {
 	if x != nil {
-		return x.GoneBounds
+		return x.RetriedBounds
 	}
 	return nil
 }
 
-func (x *Job) GetReopened() int64 {
+func (x *Job) GetReopenedAt() int64 {
 	if x != nil {
-		return x.Reopened
+		return x.ReopenedAt
 	}
 	return 0
 }
 
-func (x *Job) GetAgain() int64 {
+func (x *Job) GetDeadLetterRetryCount() int64 {
 	if x != nil {
-		return x.Again
+		return x.DeadLetterRetryCount
 	}
 	return 0
 }
 
-func (x *Job) GetReplanned() int64 {
+func (x *Job) GetRetryFromScratchCount() int64 {
 	if x != nil {
-		return x.Replanned
+		return x.RetryFromScratchCount
 	}
 	return 0
 }
 
-func (x *Job) GetRestartedBy() *millracev1.Failure {
+func (x *Job) GetTypeWideningFailure() *millracev1.Failure {
 	if x != nil {
-		return x.RestartedBy
+		return x.TypeWideningFailure
 	}
 	return nil
 }
@@ -695,44 +695,44 @@ func (x *Job) GetLostShuffleServer() string {
 	return ""
 }
 
-func (x *Job) GetLostShuffleServers() uint32 {
+func (x *Job) GetShuffleLossRestarts() uint32 {
 	if x != nil {
-		return x.LostShuffleServers
+		return x.ShuffleLossRestarts
 	}
 	return 0
 }
 
-func (x *Job) GetRestartedAt() []*workv1.LakeSnapshot {
+func (x *Job) GetPinnedTableSnapshots() []*workv1.LakeSnapshot {
 	if x != nil {
-		return x.RestartedAt
+		return x.PinnedTableSnapshots
 	}
 	return nil
 }
 
-func (x *Job) GetResumable() bool {
+func (x *Job) GetIsResumable() bool {
 	if x != nil {
-		return x.Resumable
+		return x.IsResumable
 	}
 	return false
 }
 
-func (x *Job) GetNumbered() uint32 {
+func (x *Job) GetLastBatchNumber() uint32 {
 	if x != nil {
-		return x.Numbered
+		return x.LastBatchNumber
 	}
 	return 0
 }
 
-func (x *Job) GetEarlierRetries() int64 {
+func (x *Job) GetRetriesBeforeReopen() int64 {
 	if x != nil {
-		return x.EarlierRetries
+		return x.RetriesBeforeReopen
 	}
 	return 0
 }
 
-func (x *Job) GetRested() int64 {
+func (x *Job) GetTimeAwaitingRetry() int64 {
 	if x != nil {
-		return x.Rested
+		return x.TimeAwaitingRetry
 	}
 	return 0
 }
@@ -744,9 +744,9 @@ func (x *Job) GetRequiredFacts() uint64 {
 	return 0
 }
 
-func (x *Job) GetBefore() *Before {
+func (x *Job) GetProgressBeforeRetry() *SavedProgress {
 	if x != nil {
-		return x.Before
+		return x.ProgressBeforeRetry
 	}
 	return nil
 }
@@ -758,9 +758,9 @@ func (x *Job) GetCommits() []*workv1.Commit {
 	return nil
 }
 
-func (x *Job) GetSuspended() *Before {
+func (x *Job) GetSuspendedRetry() *SavedProgress {
 	if x != nil {
-		return x.Suspended
+		return x.SuspendedRetry
 	}
 	return nil
 }
@@ -772,43 +772,43 @@ func (x *Job) GetSupersededBy() uint64 {
 	return 0
 }
 
-func (x *Job) GetReading() bool {
+func (x *Job) GetHasReaders() bool {
 	if x != nil {
-		return x.Reading
+		return x.HasReaders
 	}
 	return false
 }
 
-func (x *Job) GetLastRead() int64 {
+func (x *Job) GetReadersChangedAt() int64 {
 	if x != nil {
-		return x.LastRead
+		return x.ReadersChangedAt
 	}
 	return 0
 }
 
-// Pauses measures the time that a job is paused.
-type Pauses struct {
+// PauseClock measures the time that a job is paused.
+type PauseClock struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Past          int64                  `protobuf:"varint,1,opt,name=past" json:"past,omitempty"`
-	Since         int64                  `protobuf:"varint,2,opt,name=since" json:"since,omitempty"`
+	PastTotal     int64                  `protobuf:"varint,1,opt,name=past_total,json=pastTotal" json:"past_total,omitempty"`
+	PausedAt      int64                  `protobuf:"varint,2,opt,name=paused_at,json=pausedAt" json:"paused_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Pauses) Reset() {
-	*x = Pauses{}
+func (x *PauseClock) Reset() {
+	*x = PauseClock{}
 	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Pauses) String() string {
+func (x *PauseClock) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Pauses) ProtoMessage() {}
+func (*PauseClock) ProtoMessage() {}
 
-func (x *Pauses) ProtoReflect() protoreflect.Message {
+func (x *PauseClock) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -820,54 +820,54 @@ func (x *Pauses) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Pauses.ProtoReflect.Descriptor instead.
-func (*Pauses) Descriptor() ([]byte, []int) {
+// Deprecated: Use PauseClock.ProtoReflect.Descriptor instead.
+func (*PauseClock) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *Pauses) GetPast() int64 {
+func (x *PauseClock) GetPastTotal() int64 {
 	if x != nil {
-		return x.Past
+		return x.PastTotal
 	}
 	return 0
 }
 
-func (x *Pauses) GetSince() int64 {
+func (x *PauseClock) GetPausedAt() int64 {
 	if x != nil {
-		return x.Since
+		return x.PausedAt
 	}
 	return 0
 }
 
-// Before is a done job's state before a retry of its dead letters.
-type Before struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Plan          *workv1.Plan           `protobuf:"bytes,2,opt,name=plan" json:"plan,omitempty"`
-	Stages        []*Stage               `protobuf:"bytes,3,rep,name=stages" json:"stages,omitempty"`
-	GoneBounds    []int64                `protobuf:"varint,4,rep,packed,name=gone_bounds,json=goneBounds" json:"gone_bounds,omitempty"`
-	Width         int64                  `protobuf:"varint,5,opt,name=width" json:"width,omitempty"`
-	Breaks        []*millracev1.Failure  `protobuf:"bytes,6,rep,name=breaks" json:"breaks,omitempty"`
-	Ended         int64                  `protobuf:"varint,7,opt,name=ended" json:"ended,omitempty"`
-	Rested        int64                  `protobuf:"varint,8,opt,name=rested" json:"rested,omitempty"`
-	Pauses        *Pauses                `protobuf:"bytes,9,opt,name=pauses" json:"pauses,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+// SavedProgress is a done job's state before a retry of its dead letters.
+type SavedProgress struct {
+	state               protoimpl.MessageState `protogen:"open.v1"`
+	Plan                *workv1.Plan           `protobuf:"bytes,2,opt,name=plan" json:"plan,omitempty"`
+	Stages              []*Stage               `protobuf:"bytes,3,rep,name=stages" json:"stages,omitempty"`
+	RetriedBounds       []int64                `protobuf:"varint,4,rep,packed,name=retried_bounds,json=retriedBounds" json:"retried_bounds,omitempty"`
+	DeadLetterCount     int64                  `protobuf:"varint,5,opt,name=dead_letter_count,json=deadLetterCount" json:"dead_letter_count,omitempty"`
+	FailedRecordReports []*millracev1.Failure  `protobuf:"bytes,6,rep,name=failed_record_reports,json=failedRecordReports" json:"failed_record_reports,omitempty"`
+	EndedAt             int64                  `protobuf:"varint,7,opt,name=ended_at,json=endedAt" json:"ended_at,omitempty"`
+	TimeAwaitingRetry   int64                  `protobuf:"varint,8,opt,name=time_awaiting_retry,json=timeAwaitingRetry" json:"time_awaiting_retry,omitempty"`
+	PauseClock          *PauseClock            `protobuf:"bytes,9,opt,name=pause_clock,json=pauseClock" json:"pause_clock,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
-func (x *Before) Reset() {
-	*x = Before{}
+func (x *SavedProgress) Reset() {
+	*x = SavedProgress{}
 	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Before) String() string {
+func (x *SavedProgress) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Before) ProtoMessage() {}
+func (*SavedProgress) ProtoMessage() {}
 
-func (x *Before) ProtoReflect() protoreflect.Message {
+func (x *SavedProgress) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -879,98 +879,98 @@ func (x *Before) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Before.ProtoReflect.Descriptor instead.
-func (*Before) Descriptor() ([]byte, []int) {
+// Deprecated: Use SavedProgress.ProtoReflect.Descriptor instead.
+func (*SavedProgress) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{6}
 }
 
-func (x *Before) GetPlan() *workv1.Plan {
+func (x *SavedProgress) GetPlan() *workv1.Plan {
 	if x != nil {
 		return x.Plan
 	}
 	return nil
 }
 
-func (x *Before) GetStages() []*Stage {
+func (x *SavedProgress) GetStages() []*Stage {
 	if x != nil {
 		return x.Stages
 	}
 	return nil
 }
 
-func (x *Before) GetGoneBounds() []int64 {
+func (x *SavedProgress) GetRetriedBounds() []int64 {
 	if x != nil {
-		return x.GoneBounds
+		return x.RetriedBounds
 	}
 	return nil
 }
 
-func (x *Before) GetWidth() int64 {
+func (x *SavedProgress) GetDeadLetterCount() int64 {
 	if x != nil {
-		return x.Width
+		return x.DeadLetterCount
 	}
 	return 0
 }
 
-func (x *Before) GetBreaks() []*millracev1.Failure {
+func (x *SavedProgress) GetFailedRecordReports() []*millracev1.Failure {
 	if x != nil {
-		return x.Breaks
+		return x.FailedRecordReports
 	}
 	return nil
 }
 
-func (x *Before) GetEnded() int64 {
+func (x *SavedProgress) GetEndedAt() int64 {
 	if x != nil {
-		return x.Ended
+		return x.EndedAt
 	}
 	return 0
 }
 
-func (x *Before) GetRested() int64 {
+func (x *SavedProgress) GetTimeAwaitingRetry() int64 {
 	if x != nil {
-		return x.Rested
+		return x.TimeAwaitingRetry
 	}
 	return 0
 }
 
-func (x *Before) GetPauses() *Pauses {
+func (x *SavedProgress) GetPauseClock() *PauseClock {
 	if x != nil {
-		return x.Pauses
+		return x.PauseClock
 	}
 	return nil
 }
 
 // Stage is the durable progress of a stage.
 type Stage struct {
-	state            protoimpl.MessageState `protogen:"open.v1"`
-	Width            int64                  `protobuf:"varint,1,opt,name=width" json:"width,omitempty"`
-	Weight           int64                  `protobuf:"varint,2,opt,name=weight" json:"weight,omitempty"`
-	Dropped          bool                   `protobuf:"varint,3,opt,name=dropped" json:"dropped,omitempty"`
-	Held             bool                   `protobuf:"varint,330,opt,name=held" json:"held,omitempty"`
-	HandedOut        int64                  `protobuf:"varint,4,opt,name=handed_out,json=handedOut" json:"handed_out,omitempty"`
-	Done             *DoneRanges            `protobuf:"bytes,5,opt,name=done" json:"done,omitempty"`
-	Apart            bool                   `protobuf:"varint,6,opt,name=apart" json:"apart,omitempty"`
-	Failed           []*FailedRange         `protobuf:"bytes,7,rep,name=failed" json:"failed,omitempty"`
-	Front            int64                  `protobuf:"varint,8,opt,name=front" json:"front,omitempty"`
-	Records          int64                  `protobuf:"varint,9,opt,name=records" json:"records,omitempty"`
-	Bytes            int64                  `protobuf:"varint,10,opt,name=bytes" json:"bytes,omitempty"`
-	Most             int64                  `protobuf:"varint,11,opt,name=most" json:"most,omitempty"`
-	Largest          int64                  `protobuf:"varint,12,opt,name=largest" json:"largest,omitempty"`
-	DeadLetterBounds []int64                `protobuf:"varint,13,rep,packed,name=dead_letter_bounds,json=deadLetterBounds" json:"dead_letter_bounds,omitempty"`
-	DeadLetterSum    *millracev1.Counters   `protobuf:"bytes,14,opt,name=dead_letter_sum,json=deadLetterSum" json:"dead_letter_sum,omitempty"`
-	Excused          int64                  `protobuf:"varint,750,opt,name=excused" json:"excused,omitempty"`
-	LetterBounds     []int64                `protobuf:"varint,15,rep,packed,name=letter_bounds,json=letterBounds" json:"letter_bounds,omitempty"`
-	Sum              *millracev1.Counters   `protobuf:"bytes,16,opt,name=sum" json:"sum,omitempty"`
-	Batches          int64                  `protobuf:"varint,17,opt,name=batches" json:"batches,omitempty"`
-	Merges           int64                  `protobuf:"varint,18,opt,name=merges" json:"merges,omitempty"`
-	Elapsed          int64                  `protobuf:"varint,19,opt,name=elapsed" json:"elapsed,omitempty"`
-	EarlierBatches   int64                  `protobuf:"varint,20,opt,name=earlier_batches,json=earlierBatches" json:"earlier_batches,omitempty"`
-	PastRounds       *Stage                 `protobuf:"bytes,30,opt,name=past_rounds,json=pastRounds" json:"past_rounds,omitempty"`
-	Started          []*RangeStarted        `protobuf:"bytes,31,rep,name=started" json:"started,omitempty"`
-	Growing          bool                   `protobuf:"varint,32,opt,name=growing" json:"growing,omitempty"`
-	Queue            *DoneRanges            `protobuf:"bytes,33,opt,name=queue" json:"queue,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	state                 protoimpl.MessageState `protogen:"open.v1"`
+	Width                 int64                  `protobuf:"varint,1,opt,name=width" json:"width,omitempty"`
+	ProgressWeight        int64                  `protobuf:"varint,2,opt,name=progress_weight,json=progressWeight" json:"progress_weight,omitempty"`
+	OutputsDropped        bool                   `protobuf:"varint,3,opt,name=outputs_dropped,json=outputsDropped" json:"outputs_dropped,omitempty"`
+	HasLocalOutputs       bool                   `protobuf:"varint,330,opt,name=has_local_outputs,json=hasLocalOutputs" json:"has_local_outputs,omitempty"`
+	LeaseHighWater        int64                  `protobuf:"varint,4,opt,name=lease_high_water,json=leaseHighWater" json:"lease_high_water,omitempty"`
+	Done                  *DoneRanges            `protobuf:"bytes,5,opt,name=done" json:"done,omitempty"`
+	KeepsOutputsSeparate  bool                   `protobuf:"varint,6,opt,name=keeps_outputs_separate,json=keepsOutputsSeparate" json:"keeps_outputs_separate,omitempty"`
+	Failed                []*FailedRange         `protobuf:"bytes,7,rep,name=failed" json:"failed,omitempty"`
+	DonePrefixEnd         int64                  `protobuf:"varint,8,opt,name=done_prefix_end,json=donePrefixEnd" json:"done_prefix_end,omitempty"`
+	DonePrefixRecords     int64                  `protobuf:"varint,9,opt,name=done_prefix_records,json=donePrefixRecords" json:"done_prefix_records,omitempty"`
+	OutputBytes           int64                  `protobuf:"varint,10,opt,name=output_bytes,json=outputBytes" json:"output_bytes,omitempty"`
+	MaxBatchPositions     int64                  `protobuf:"varint,11,opt,name=max_batch_positions,json=maxBatchPositions" json:"max_batch_positions,omitempty"`
+	LargestBatchPositions int64                  `protobuf:"varint,12,opt,name=largest_batch_positions,json=largestBatchPositions" json:"largest_batch_positions,omitempty"`
+	DeadLetteredBounds    []int64                `protobuf:"varint,13,rep,packed,name=dead_lettered_bounds,json=deadLetteredBounds" json:"dead_lettered_bounds,omitempty"`
+	DeadLetterCounters    *millracev1.Counters   `protobuf:"bytes,14,opt,name=dead_letter_counters,json=deadLetterCounters" json:"dead_letter_counters,omitempty"`
+	ExemptBadRecords      int64                  `protobuf:"varint,750,opt,name=exempt_bad_records,json=exemptBadRecords" json:"exempt_bad_records,omitempty"`
+	DeadLetterIndexBounds []int64                `protobuf:"varint,15,rep,packed,name=dead_letter_index_bounds,json=deadLetterIndexBounds" json:"dead_letter_index_bounds,omitempty"`
+	Counters              *millracev1.Counters   `protobuf:"bytes,16,opt,name=counters" json:"counters,omitempty"`
+	Batches               int64                  `protobuf:"varint,17,opt,name=batches" json:"batches,omitempty"`
+	Merges                int64                  `protobuf:"varint,18,opt,name=merges" json:"merges,omitempty"`
+	Elapsed               int64                  `protobuf:"varint,19,opt,name=elapsed" json:"elapsed,omitempty"`
+	BatchCountBeforeRetry int64                  `protobuf:"varint,20,opt,name=batch_count_before_retry,json=batchCountBeforeRetry" json:"batch_count_before_retry,omitempty"`
+	PastRounds            *Stage                 `protobuf:"bytes,30,opt,name=past_rounds,json=pastRounds" json:"past_rounds,omitempty"`
+	Started               []*RangeStarted        `protobuf:"bytes,31,rep,name=started" json:"started,omitempty"`
+	InputStillGrowing     bool                   `protobuf:"varint,32,opt,name=input_still_growing,json=inputStillGrowing" json:"input_still_growing,omitempty"`
+	InputQueue            *DoneRanges            `protobuf:"bytes,33,opt,name=input_queue,json=inputQueue" json:"input_queue,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *Stage) Reset() {
@@ -1010,30 +1010,30 @@ func (x *Stage) GetWidth() int64 {
 	return 0
 }
 
-func (x *Stage) GetWeight() int64 {
+func (x *Stage) GetProgressWeight() int64 {
 	if x != nil {
-		return x.Weight
+		return x.ProgressWeight
 	}
 	return 0
 }
 
-func (x *Stage) GetDropped() bool {
+func (x *Stage) GetOutputsDropped() bool {
 	if x != nil {
-		return x.Dropped
+		return x.OutputsDropped
 	}
 	return false
 }
 
-func (x *Stage) GetHeld() bool {
+func (x *Stage) GetHasLocalOutputs() bool {
 	if x != nil {
-		return x.Held
+		return x.HasLocalOutputs
 	}
 	return false
 }
 
-func (x *Stage) GetHandedOut() int64 {
+func (x *Stage) GetLeaseHighWater() int64 {
 	if x != nil {
-		return x.HandedOut
+		return x.LeaseHighWater
 	}
 	return 0
 }
@@ -1045,9 +1045,9 @@ func (x *Stage) GetDone() *DoneRanges {
 	return nil
 }
 
-func (x *Stage) GetApart() bool {
+func (x *Stage) GetKeepsOutputsSeparate() bool {
 	if x != nil {
-		return x.Apart
+		return x.KeepsOutputsSeparate
 	}
 	return false
 }
@@ -1059,72 +1059,72 @@ func (x *Stage) GetFailed() []*FailedRange {
 	return nil
 }
 
-func (x *Stage) GetFront() int64 {
+func (x *Stage) GetDonePrefixEnd() int64 {
 	if x != nil {
-		return x.Front
+		return x.DonePrefixEnd
 	}
 	return 0
 }
 
-func (x *Stage) GetRecords() int64 {
+func (x *Stage) GetDonePrefixRecords() int64 {
 	if x != nil {
-		return x.Records
+		return x.DonePrefixRecords
 	}
 	return 0
 }
 
-func (x *Stage) GetBytes() int64 {
+func (x *Stage) GetOutputBytes() int64 {
 	if x != nil {
-		return x.Bytes
+		return x.OutputBytes
 	}
 	return 0
 }
 
-func (x *Stage) GetMost() int64 {
+func (x *Stage) GetMaxBatchPositions() int64 {
 	if x != nil {
-		return x.Most
+		return x.MaxBatchPositions
 	}
 	return 0
 }
 
-func (x *Stage) GetLargest() int64 {
+func (x *Stage) GetLargestBatchPositions() int64 {
 	if x != nil {
-		return x.Largest
+		return x.LargestBatchPositions
 	}
 	return 0
 }
 
-func (x *Stage) GetDeadLetterBounds() []int64 {
+func (x *Stage) GetDeadLetteredBounds() []int64 {
 	if x != nil {
-		return x.DeadLetterBounds
+		return x.DeadLetteredBounds
 	}
 	return nil
 }
 
-func (x *Stage) GetDeadLetterSum() *millracev1.Counters {
+func (x *Stage) GetDeadLetterCounters() *millracev1.Counters {
 	if x != nil {
-		return x.DeadLetterSum
+		return x.DeadLetterCounters
 	}
 	return nil
 }
 
-func (x *Stage) GetExcused() int64 {
+func (x *Stage) GetExemptBadRecords() int64 {
 	if x != nil {
-		return x.Excused
+		return x.ExemptBadRecords
 	}
 	return 0
 }
 
-func (x *Stage) GetLetterBounds() []int64 {
+func (x *Stage) GetDeadLetterIndexBounds() []int64 {
 	if x != nil {
-		return x.LetterBounds
+		return x.DeadLetterIndexBounds
 	}
 	return nil
 }
 
-func (x *Stage) GetSum() *millracev1.Counters {
+func (x *Stage) GetCounters() *millracev1.Counters {
 	if x != nil {
-		return x.Sum
+		return x.Counters
 	}
 	return nil
 }
@@ -1150,9 +1150,9 @@ func (x *Stage) GetElapsed() int64 {
 	return 0
 }
 
-func (x *Stage) GetEarlierBatches() int64 {
+func (x *Stage) GetBatchCountBeforeRetry() int64 {
 	if x != nil {
-		return x.EarlierBatches
+		return x.BatchCountBeforeRetry
 	}
 	return 0
 }
@@ -1171,16 +1171,16 @@ func (x *Stage) GetStarted() []*RangeStarted {
 	return nil
 }
 
-func (x *Stage) GetGrowing() bool {
+func (x *Stage) GetInputStillGrowing() bool {
 	if x != nil {
-		return x.Growing
+		return x.InputStillGrowing
 	}
 	return false
 }
 
-func (x *Stage) GetQueue() *DoneRanges {
+func (x *Stage) GetInputQueue() *DoneRanges {
 	if x != nil {
-		return x.Queue
+		return x.InputQueue
 	}
 	return nil
 }
@@ -1251,19 +1251,19 @@ func (x *DoneRanges) GetOutputs() []*workv1.Output {
 
 // FailedRange is an unfinished range with the history of its failures.
 type FailedRange struct {
-	state         protoimpl.MessageState  `protogen:"open.v1"`
-	From          int64                   `protobuf:"varint,1,opt,name=from" json:"from,omitempty"`
-	To            int64                   `protobuf:"varint,2,opt,name=to" json:"to,omitempty"`
-	Spent         uint32                  `protobuf:"varint,3,opt,name=spent" json:"spent,omitempty"`
-	Reported      []*workv1.Fence         `protobuf:"bytes,4,rep,name=reported" json:"reported,omitempty"`
-	Class         millracev1.OutcomeClass `protobuf:"varint,5,opt,name=class,enum=millrace.v1.OutcomeClass" json:"class,omitempty"`
-	Detail        *millracev1.Failure     `protobuf:"bytes,6,opt,name=detail" json:"detail,omitempty"`
-	Isolated      bool                    `protobuf:"varint,7,opt,name=isolated" json:"isolated,omitempty"`
-	Calls         uint32                  `protobuf:"varint,8,opt,name=calls" json:"calls,omitempty"`
-	Host          string                  `protobuf:"bytes,9,opt,name=host" json:"host,omitempty"`
-	Postponed     *workv1.PostponedRetry  `protobuf:"bytes,240,opt,name=postponed" json:"postponed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state             protoimpl.MessageState  `protogen:"open.v1"`
+	From              int64                   `protobuf:"varint,1,opt,name=from" json:"from,omitempty"`
+	To                int64                   `protobuf:"varint,2,opt,name=to" json:"to,omitempty"`
+	AttemptsUsed      uint32                  `protobuf:"varint,3,opt,name=attempts_used,json=attemptsUsed" json:"attempts_used,omitempty"`
+	LoggedFences      []*workv1.Fence         `protobuf:"bytes,4,rep,name=logged_fences,json=loggedFences" json:"logged_fences,omitempty"`
+	Class             millracev1.OutcomeClass `protobuf:"varint,5,opt,name=class,enum=millrace.v1.OutcomeClass" json:"class,omitempty"`
+	Detail            *millracev1.Failure     `protobuf:"bytes,6,opt,name=detail" json:"detail,omitempty"`
+	NeedsIsolation    bool                    `protobuf:"varint,7,opt,name=needs_isolation,json=needsIsolation" json:"needs_isolation,omitempty"`
+	ExtraAttemptState uint32                  `protobuf:"varint,8,opt,name=extra_attempt_state,json=extraAttemptState" json:"extra_attempt_state,omitempty"`
+	HostToAvoid       string                  `protobuf:"bytes,9,opt,name=host_to_avoid,json=hostToAvoid" json:"host_to_avoid,omitempty"`
+	PostponedRetry    *workv1.PostponedRetry  `protobuf:"bytes,240,opt,name=postponed_retry,json=postponedRetry" json:"postponed_retry,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *FailedRange) Reset() {
@@ -1310,16 +1310,16 @@ func (x *FailedRange) GetTo() int64 {
 	return 0
 }
 
-func (x *FailedRange) GetSpent() uint32 {
+func (x *FailedRange) GetAttemptsUsed() uint32 {
 	if x != nil {
-		return x.Spent
+		return x.AttemptsUsed
 	}
 	return 0
 }
 
-func (x *FailedRange) GetReported() []*workv1.Fence {
+func (x *FailedRange) GetLoggedFences() []*workv1.Fence {
 	if x != nil {
-		return x.Reported
+		return x.LoggedFences
 	}
 	return nil
 }
@@ -1338,30 +1338,30 @@ func (x *FailedRange) GetDetail() *millracev1.Failure {
 	return nil
 }
 
-func (x *FailedRange) GetIsolated() bool {
+func (x *FailedRange) GetNeedsIsolation() bool {
 	if x != nil {
-		return x.Isolated
+		return x.NeedsIsolation
 	}
 	return false
 }
 
-func (x *FailedRange) GetCalls() uint32 {
+func (x *FailedRange) GetExtraAttemptState() uint32 {
 	if x != nil {
-		return x.Calls
+		return x.ExtraAttemptState
 	}
 	return 0
 }
 
-func (x *FailedRange) GetHost() string {
+func (x *FailedRange) GetHostToAvoid() string {
 	if x != nil {
-		return x.Host
+		return x.HostToAvoid
 	}
 	return ""
 }
 
-func (x *FailedRange) GetPostponed() *workv1.PostponedRetry {
+func (x *FailedRange) GetPostponedRetry() *workv1.PostponedRetry {
 	if x != nil {
-		return x.Postponed
+		return x.PostponedRetry
 	}
 	return nil
 }
@@ -1370,149 +1370,155 @@ var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\n" +
-	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xc3\x03\n" +
-	"\bSnapshot\x12\x14\n" +
-	"\x05facts\x18\x01 \x01(\x04R\x05facts\x12-\n" +
-	"\x05terms\x18\x02 \x03(\v2\x17.millrace.facts.v1.TermR\x05terms\x12\x19\n" +
-	"\blast_job\x18\x03 \x01(\x04R\alastJob\x12*\n" +
-	"\x04jobs\x18\x04 \x03(\v2\x16.millrace.facts.v1.JobR\x04jobs\x12*\n" +
-	"\x04keys\x18\x05 \x03(\v2\x16.millrace.facts.v1.KeyR\x04keys\x12\x1a\n" +
-	"\bcordoned\x18\x06 \x03(\tR\bcordoned\x12\x18\n" +
-	"\aworkers\x18\a \x03(\tR\aworkers\x12\x16\n" +
-	"\x06banned\x18\b \x03(\tR\x06banned\x12:\n" +
-	"\tcertified\x18\t \x03(\v2\x1c.millrace.facts.v1.CertifiedR\tcertified\x12\x12\n" +
-	"\x04skew\x18\n" +
-	" \x01(\x12R\x04skew\x12\x1b\n" +
-	"\tskewed_at\x18\v \x01(\x03R\bskewedAt\x12\x1f\n" +
+	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xb9\x04\n" +
+	"\bSnapshot\x12\x1d\n" +
+	"\n" +
+	"fact_count\x18\x01 \x01(\x04R\tfactCount\x122\n" +
+	"\x05terms\x18\x02 \x03(\v2\x1c.millrace.facts.v1.TermStartR\x05terms\x12\x1e\n" +
+	"\vlast_job_id\x18\x03 \x01(\x04R\tlastJobId\x12*\n" +
+	"\x04jobs\x18\x04 \x03(\v2\x16.millrace.facts.v1.JobR\x04jobs\x124\n" +
+	"\x04keys\x18\x05 \x03(\v2 .millrace.facts.v1.SubmissionKeyR\x04keys\x12)\n" +
+	"\x10cordoned_workers\x18\x06 \x03(\tR\x0fcordonedWorkers\x12\x18\n" +
+	"\aworkers\x18\a \x03(\tR\aworkers\x12-\n" +
+	"\x12banned_credentials\x18\b \x03(\tR\x11bannedCredentials\x12U\n" +
+	"\x13worker_certificates\x18\t \x03(\v2$.millrace.facts.v1.WorkerCertificateR\x12workerCertificates\x12\x1d\n" +
+	"\n" +
+	"clock_skew\x18\n" +
+	" \x01(\x12R\tclockSkew\x12(\n" +
+	"\x10skew_measured_at\x18\v \x01(\x03R\x0eskewMeasuredAt\x12\x1f\n" +
 	"\vhas_standby\x18\f \x01(\bR\n" +
 	"hasStandby\x12#\n" +
-	"\rlacks_workers\x18\r \x01(\bR\flacksWorkers\"4\n" +
-	"\x04Term\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
-	"\x05facts\x18\x02 \x01(\x04R\x05facts\"\x8a\x02\n" +
-	"\x03Key\x12\x12\n" +
+	"\rlacks_workers\x18\r \x01(\bR\flacksWorkers\"F\n" +
+	"\tTermStart\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number\x12!\n" +
+	"\ffacts_before\x18\x02 \x01(\x04R\vfactsBefore\"\xb8\x02\n" +
+	"\rSubmissionKey\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x10\n" +
-	"\x03job\x18\x03 \x01(\x04R\x03job\x12\x12\n" +
-	"\x04gone\x18\x05 \x01(\x03R\x04gone\x12\x1c\n" +
-	"\ttemporary\x18\x06 \x01(\bR\ttemporary\x129\n" +
-	"\bidentity\x18\a \x01(\v2\x1d.millrace.work.v1.JobIdentityR\bidentity\x12\x1a\n" +
-	"\bcomplete\x18\b \x01(\bR\bcomplete\x12!\n" +
+	"\x03job\x18\x03 \x01(\x04R\x03job\x12(\n" +
+	"\x10job_forgotten_at\x18\x05 \x01(\x03R\x0ejobForgottenAt\x12!\n" +
+	"\fis_temporary\x18\x06 \x01(\bR\visTemporary\x129\n" +
+	"\bidentity\x18\a \x01(\v2\x1d.millrace.work.v1.JobIdentityR\bidentity\x12#\n" +
+	"\rjob_succeeded\x18\b \x01(\bR\fjobSucceeded\x12!\n" +
 	"\frequest_hash\x18\t \x01(\x06R\vrequestHash\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\n" +
-	" \x01(\tR\trequestId\"E\n" +
-	"\tCertified\x12\x16\n" +
-	"\x06worker\x18\x01 \x01(\tR\x06worker\x12 \n" +
-	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xf4\f\n" +
+	" \x01(\tR\trequestId\"V\n" +
+	"\x11WorkerCertificate\x12\x16\n" +
+	"\x06worker\x18\x01 \x01(\tR\x06worker\x12)\n" +
+	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\"\xd2\x10\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\tR\x03key\x127\n" +
-	"\bsettings\x18\x03 \x01(\v2\x1b.millrace.facts.v1.SettingsR\bsettings\x12\x12\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12:\n" +
+	"\bsettings\x18\x03 \x01(\v2\x1e.millrace.facts.v1.JobSettingsR\bsettings\x12\x12\n" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
-	"\auploads\x18\x06 \x01(\fR\auploads\x12\x1c\n" +
-	"\tuploading\x18\a \x01(\bR\tuploading\x12\x1c\n" +
-	"\tsubmitted\x18\b \x01(\x03R\tsubmitted\x12+\n" +
-	"\x05phase\x18\t \x01(\x0e2\x15.millrace.v1.JobStateR\x05phase\x12\x16\n" +
-	"\x06paused\x18\n" +
-	" \x01(\bR\x06paused\x121\n" +
-	"\x06pauses\x18\v \x01(\v2\x19.millrace.facts.v1.PausesR\x06pauses\x12\x14\n" +
-	"\x05ended\x18\f \x01(\x03R\x05ended\x12.\n" +
-	"\x05fault\x18\r \x01(\v2\x18.millrace.facts.v1.FaultR\x05fault\x12*\n" +
-	"\x04plan\x18\x0e \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12\x1c\n" +
-	"\tfragments\x18\x0f \x01(\x03R\tfragments\x120\n" +
+	"\auploads\x18\x06 \x01(\fR\auploads\x12%\n" +
+	"\x0eawaits_uploads\x18\a \x01(\bR\rawaitsUploads\x12!\n" +
+	"\fsubmitted_at\x18\b \x01(\x03R\vsubmittedAt\x12+\n" +
+	"\x05phase\x18\t \x01(\x0e2\x15.millrace.v1.JobStateR\x05phase\x12\x1b\n" +
+	"\tis_paused\x18\n" +
+	" \x01(\bR\bisPaused\x12>\n" +
+	"\vpause_clock\x18\v \x01(\v2\x1d.millrace.facts.v1.PauseClockR\n" +
+	"pauseClock\x12\x19\n" +
+	"\bended_at\x18\f \x01(\x03R\aendedAt\x127\n" +
+	"\afailure\x18\r \x01(\v2\x1d.millrace.facts.v1.JobFailureR\afailure\x12*\n" +
+	"\x04plan\x18\x0e \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12%\n" +
+	"\x0efragment_count\x18\x0f \x01(\x03R\rfragmentCount\x120\n" +
 	"\x06stages\x18\x10 \x03(\v2\x18.millrace.facts.v1.StageR\x06stages\x12\x18\n" +
-	"\aretries\x18\x11 \x01(\x03R\aretries\x12\x18\n" +
-	"\arepeats\x18< \x01(\x03R\arepeats\x12)\n" +
-	"\x04time\x18\x12 \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12\x12\n" +
-	"\x04read\x18\x13 \x01(\x03R\x04read\x12!\n" +
-	"\fread_outputs\x18\x14 \x01(\x03R\vreadOutputs\x12\x18\n" +
-	"\acrashes\x18& \x01(\rR\acrashes\x12*\n" +
-	"\x05skips\x18\x15 \x03(\v2\x14.millrace.v1.FailureR\x05skips\x12,\n" +
-	"\x06breaks\x18\x16 \x03(\v2\x14.millrace.v1.FailureR\x06breaks\x122\n" +
-	"\aletters\x18\x17 \x01(\v2\x18.millrace.facts.v1.StageR\aletters\x12#\n" +
-	"\rbroken_bounds\x18\x18 \x03(\x03R\fbrokenBounds\x12\x1f\n" +
-	"\vgone_bounds\x18\x19 \x03(\x03R\n" +
-	"goneBounds\x12\x1a\n" +
-	"\breopened\x18\x1a \x01(\x03R\breopened\x12\x14\n" +
-	"\x05again\x18\x1b \x01(\x03R\x05again\x12\x1c\n" +
-	"\treplanned\x18\x1c \x01(\x03R\treplanned\x127\n" +
-	"\frestarted_by\x18\x1d \x01(\v2\x14.millrace.v1.FailureR\vrestartedBy\x12/\n" +
-	"\x13lost_shuffle_server\x18\xca\x02 \x01(\tR\x11lostShuffleServer\x121\n" +
-	"\x14lost_shuffle_servers\x18\xcb\x02 \x01(\rR\x12lostShuffleServers\x12B\n" +
-	"\frestarted_at\x18\xfe\x03 \x03(\v2\x1e.millrace.work.v1.LakeSnapshotR\vrestartedAt\x12\x1c\n" +
-	"\tresumable\x18\x1e \x01(\bR\tresumable\x12\x1a\n" +
-	"\bnumbered\x18\x1f \x01(\rR\bnumbered\x12'\n" +
-	"\x0fearlier_retries\x18  \x01(\x03R\x0eearlierRetries\x12\x16\n" +
-	"\x06rested\x18! \x01(\x03R\x06rested\x12%\n" +
-	"\x0erequired_facts\x18\" \x01(\x04R\rrequiredFacts\x121\n" +
-	"\x06before\x18# \x01(\v2\x19.millrace.facts.v1.BeforeR\x06before\x122\n" +
-	"\acommits\x18- \x03(\v2\x18.millrace.work.v1.CommitR\acommits\x127\n" +
-	"\tsuspended\x18. \x01(\v2\x19.millrace.facts.v1.BeforeR\tsuspended\x12#\n" +
-	"\rsuperseded_by\x18/ \x01(\x04R\fsupersededBy\x12\x18\n" +
-	"\areading\x18$ \x01(\bR\areading\x12\x1b\n" +
-	"\tlast_read\x18% \x01(\x03R\blastRead\"2\n" +
-	"\x06Pauses\x12\x12\n" +
-	"\x04past\x18\x01 \x01(\x03R\x04past\x12\x14\n" +
-	"\x05since\x18\x02 \x01(\x03R\x05since\"\xac\x02\n" +
-	"\x06Before\x12*\n" +
-	"\x04plan\x18\x02 \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x120\n" +
-	"\x06stages\x18\x03 \x03(\v2\x18.millrace.facts.v1.StageR\x06stages\x12\x1f\n" +
-	"\vgone_bounds\x18\x04 \x03(\x03R\n" +
-	"goneBounds\x12\x14\n" +
-	"\x05width\x18\x05 \x01(\x03R\x05width\x12,\n" +
-	"\x06breaks\x18\x06 \x03(\v2\x14.millrace.v1.FailureR\x06breaks\x12\x14\n" +
-	"\x05ended\x18\a \x01(\x03R\x05ended\x12\x16\n" +
-	"\x06rested\x18\b \x01(\x03R\x06rested\x121\n" +
-	"\x06pauses\x18\t \x01(\v2\x19.millrace.facts.v1.PausesR\x06pauses\"\x88\a\n" +
-	"\x05Stage\x12\x14\n" +
-	"\x05width\x18\x01 \x01(\x03R\x05width\x12\x16\n" +
-	"\x06weight\x18\x02 \x01(\x03R\x06weight\x12\x18\n" +
-	"\adropped\x18\x03 \x01(\bR\adropped\x12\x13\n" +
-	"\x04held\x18\xca\x02 \x01(\bR\x04held\x12\x1d\n" +
+	"\aretries\x18\x11 \x01(\x03R\aretries\x120\n" +
+	"\x14user_visible_retries\x18< \x01(\x03R\x12userVisibleRetries\x122\n" +
+	"\tslot_time\x18\x12 \x01(\v2\x15.millrace.v1.SlotTimeR\bslotTime\x120\n" +
+	"\x14result_read_position\x18\x13 \x01(\x03R\x12resultReadPosition\x12.\n" +
+	"\x13result_outputs_read\x18\x14 \x01(\x03R\x11resultOutputsRead\x12,\n" +
+	"\x12worker_crash_count\x18& \x01(\rR\x10workerCrashCount\x12J\n" +
+	"\x16skipped_record_reports\x18\x15 \x03(\v2\x14.millrace.v1.FailureR\x14skippedRecordReports\x12H\n" +
+	"\x15failed_record_reports\x18\x16 \x03(\v2\x14.millrace.v1.FailureR\x13failedRecordReports\x12;\n" +
+	"\fdead_letters\x18\x17 \x01(\v2\x18.millrace.facts.v1.StageR\vdeadLetters\x120\n" +
+	"\x14failed_record_bounds\x18\x18 \x03(\x03R\x12failedRecordBounds\x12%\n" +
+	"\x0eretried_bounds\x18\x19 \x03(\x03R\rretriedBounds\x12\x1f\n" +
+	"\vreopened_at\x18\x1a \x01(\x03R\n" +
+	"reopenedAt\x125\n" +
+	"\x17dead_letter_retry_count\x18\x1b \x01(\x03R\x14deadLetterRetryCount\x127\n" +
+	"\x18retry_from_scratch_count\x18\x1c \x01(\x03R\x15retryFromScratchCount\x12H\n" +
+	"\x15type_widening_failure\x18\x1d \x01(\v2\x14.millrace.v1.FailureR\x13typeWideningFailure\x12/\n" +
+	"\x13lost_shuffle_server\x18\xca\x02 \x01(\tR\x11lostShuffleServer\x123\n" +
+	"\x15shuffle_loss_restarts\x18\xcb\x02 \x01(\rR\x13shuffleLossRestarts\x12U\n" +
+	"\x16pinned_table_snapshots\x18\xfe\x03 \x03(\v2\x1e.millrace.work.v1.LakeSnapshotR\x14pinnedTableSnapshots\x12!\n" +
+	"\fis_resumable\x18\x1e \x01(\bR\visResumable\x12*\n" +
+	"\x11last_batch_number\x18\x1f \x01(\rR\x0flastBatchNumber\x122\n" +
+	"\x15retries_before_reopen\x18  \x01(\x03R\x13retriesBeforeReopen\x12.\n" +
+	"\x13time_awaiting_retry\x18! \x01(\x03R\x11timeAwaitingRetry\x12%\n" +
+	"\x0erequired_facts\x18\" \x01(\x04R\rrequiredFacts\x12T\n" +
+	"\x15progress_before_retry\x18# \x01(\v2 .millrace.facts.v1.SavedProgressR\x13progressBeforeRetry\x122\n" +
+	"\acommits\x18- \x03(\v2\x18.millrace.work.v1.CommitR\acommits\x12I\n" +
+	"\x0fsuspended_retry\x18. \x01(\v2 .millrace.facts.v1.SavedProgressR\x0esuspendedRetry\x12#\n" +
+	"\rsuperseded_by\x18/ \x01(\x04R\fsupersededBy\x12\x1f\n" +
+	"\vhas_readers\x18$ \x01(\bR\n" +
+	"hasReaders\x12,\n" +
+	"\x12readers_changed_at\x18% \x01(\x03R\x10readersChangedAt\"H\n" +
 	"\n" +
-	"handed_out\x18\x04 \x01(\x03R\thandedOut\x121\n" +
-	"\x04done\x18\x05 \x01(\v2\x1d.millrace.facts.v1.DoneRangesR\x04done\x12\x14\n" +
-	"\x05apart\x18\x06 \x01(\bR\x05apart\x126\n" +
-	"\x06failed\x18\a \x03(\v2\x1e.millrace.facts.v1.FailedRangeR\x06failed\x12\x14\n" +
-	"\x05front\x18\b \x01(\x03R\x05front\x12\x18\n" +
-	"\arecords\x18\t \x01(\x03R\arecords\x12\x14\n" +
-	"\x05bytes\x18\n" +
-	" \x01(\x03R\x05bytes\x12\x12\n" +
-	"\x04most\x18\v \x01(\x03R\x04most\x12\x18\n" +
-	"\alargest\x18\f \x01(\x03R\alargest\x12,\n" +
-	"\x12dead_letter_bounds\x18\r \x03(\x03R\x10deadLetterBounds\x12=\n" +
-	"\x0fdead_letter_sum\x18\x0e \x01(\v2\x15.millrace.v1.CountersR\rdeadLetterSum\x12\x19\n" +
-	"\aexcused\x18\xee\x05 \x01(\x03R\aexcused\x12#\n" +
-	"\rletter_bounds\x18\x0f \x03(\x03R\fletterBounds\x12'\n" +
-	"\x03sum\x18\x10 \x01(\v2\x15.millrace.v1.CountersR\x03sum\x12\x18\n" +
+	"PauseClock\x12\x1d\n" +
+	"\n" +
+	"past_total\x18\x01 \x01(\x03R\tpastTotal\x12\x1b\n" +
+	"\tpaused_at\x18\x02 \x01(\x03R\bpausedAt\"\x95\x03\n" +
+	"\rSavedProgress\x12*\n" +
+	"\x04plan\x18\x02 \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x120\n" +
+	"\x06stages\x18\x03 \x03(\v2\x18.millrace.facts.v1.StageR\x06stages\x12%\n" +
+	"\x0eretried_bounds\x18\x04 \x03(\x03R\rretriedBounds\x12*\n" +
+	"\x11dead_letter_count\x18\x05 \x01(\x03R\x0fdeadLetterCount\x12H\n" +
+	"\x15failed_record_reports\x18\x06 \x03(\v2\x14.millrace.v1.FailureR\x13failedRecordReports\x12\x19\n" +
+	"\bended_at\x18\a \x01(\x03R\aendedAt\x12.\n" +
+	"\x13time_awaiting_retry\x18\b \x01(\x03R\x11timeAwaitingRetry\x12>\n" +
+	"\vpause_clock\x18\t \x01(\v2\x1d.millrace.facts.v1.PauseClockR\n" +
+	"pauseClock\"\xcb\t\n" +
+	"\x05Stage\x12\x14\n" +
+	"\x05width\x18\x01 \x01(\x03R\x05width\x12'\n" +
+	"\x0fprogress_weight\x18\x02 \x01(\x03R\x0eprogressWeight\x12'\n" +
+	"\x0foutputs_dropped\x18\x03 \x01(\bR\x0eoutputsDropped\x12+\n" +
+	"\x11has_local_outputs\x18\xca\x02 \x01(\bR\x0fhasLocalOutputs\x12(\n" +
+	"\x10lease_high_water\x18\x04 \x01(\x03R\x0eleaseHighWater\x121\n" +
+	"\x04done\x18\x05 \x01(\v2\x1d.millrace.facts.v1.DoneRangesR\x04done\x124\n" +
+	"\x16keeps_outputs_separate\x18\x06 \x01(\bR\x14keepsOutputsSeparate\x126\n" +
+	"\x06failed\x18\a \x03(\v2\x1e.millrace.facts.v1.FailedRangeR\x06failed\x12&\n" +
+	"\x0fdone_prefix_end\x18\b \x01(\x03R\rdonePrefixEnd\x12.\n" +
+	"\x13done_prefix_records\x18\t \x01(\x03R\x11donePrefixRecords\x12!\n" +
+	"\foutput_bytes\x18\n" +
+	" \x01(\x03R\voutputBytes\x12.\n" +
+	"\x13max_batch_positions\x18\v \x01(\x03R\x11maxBatchPositions\x126\n" +
+	"\x17largest_batch_positions\x18\f \x01(\x03R\x15largestBatchPositions\x120\n" +
+	"\x14dead_lettered_bounds\x18\r \x03(\x03R\x12deadLetteredBounds\x12G\n" +
+	"\x14dead_letter_counters\x18\x0e \x01(\v2\x15.millrace.v1.CountersR\x12deadLetterCounters\x12-\n" +
+	"\x12exempt_bad_records\x18\xee\x05 \x01(\x03R\x10exemptBadRecords\x127\n" +
+	"\x18dead_letter_index_bounds\x18\x0f \x03(\x03R\x15deadLetterIndexBounds\x121\n" +
+	"\bcounters\x18\x10 \x01(\v2\x15.millrace.v1.CountersR\bcounters\x12\x18\n" +
 	"\abatches\x18\x11 \x01(\x03R\abatches\x12\x16\n" +
 	"\x06merges\x18\x12 \x01(\x03R\x06merges\x12\x18\n" +
-	"\aelapsed\x18\x13 \x01(\x03R\aelapsed\x12'\n" +
-	"\x0fearlier_batches\x18\x14 \x01(\x03R\x0eearlierBatches\x129\n" +
+	"\aelapsed\x18\x13 \x01(\x03R\aelapsed\x127\n" +
+	"\x18batch_count_before_retry\x18\x14 \x01(\x03R\x15batchCountBeforeRetry\x129\n" +
 	"\vpast_rounds\x18\x1e \x01(\v2\x18.millrace.facts.v1.StageR\n" +
 	"pastRounds\x129\n" +
-	"\astarted\x18\x1f \x03(\v2\x1f.millrace.facts.v1.RangeStartedR\astarted\x12\x18\n" +
-	"\agrowing\x18  \x01(\bR\agrowing\x123\n" +
-	"\x05queue\x18! \x01(\v2\x1d.millrace.facts.v1.DoneRangesR\x05queue\"w\n" +
+	"\astarted\x18\x1f \x03(\v2\x1f.millrace.facts.v1.RangeStartedR\astarted\x12.\n" +
+	"\x13input_still_growing\x18  \x01(\bR\x11inputStillGrowing\x12>\n" +
+	"\vinput_queue\x18! \x01(\v2\x1d.millrace.facts.v1.DoneRangesR\n" +
+	"inputQueue\"w\n" +
 	"\n" +
 	"DoneRanges\x12\x16\n" +
 	"\x06bounds\x18\x01 \x03(\x03R\x06bounds\x12\x1d\n" +
 	"\n" +
 	"has_output\x18\x02 \x03(\bR\thasOutput\x122\n" +
-	"\aoutputs\x18\x03 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"\xe2\x02\n" +
+	"\aoutputs\x18\x03 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"\xbc\x03\n" +
 	"\vFailedRange\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x02 \x01(\x03R\x02to\x12\x14\n" +
-	"\x05spent\x18\x03 \x01(\rR\x05spent\x123\n" +
-	"\breported\x18\x04 \x03(\v2\x17.millrace.work.v1.FenceR\breported\x12/\n" +
+	"\x02to\x18\x02 \x01(\x03R\x02to\x12#\n" +
+	"\rattempts_used\x18\x03 \x01(\rR\fattemptsUsed\x12<\n" +
+	"\rlogged_fences\x18\x04 \x03(\v2\x17.millrace.work.v1.FenceR\floggedFences\x12/\n" +
 	"\x05class\x18\x05 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
-	"\x06detail\x18\x06 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x1a\n" +
-	"\bisolated\x18\a \x01(\bR\bisolated\x12\x14\n" +
-	"\x05calls\x18\b \x01(\rR\x05calls\x12\x12\n" +
-	"\x04host\x18\t \x01(\tR\x04host\x12?\n" +
-	"\tpostponed\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\tpostponedBBZ9github.com/millrace/millrace/internal/gen/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
+	"\x06detail\x18\x06 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12'\n" +
+	"\x0fneeds_isolation\x18\a \x01(\bR\x0eneedsIsolation\x12.\n" +
+	"\x13extra_attempt_state\x18\b \x01(\rR\x11extraAttemptState\x12\"\n" +
+	"\rhost_to_avoid\x18\t \x01(\tR\vhostToAvoid\x12J\n" +
+	"\x0fpostponed_retry\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\x0epostponedRetryBBZ9github.com/millrace/millrace/internal/gen/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
 
 var (
 	file_millrace_facts_v1_snapshot_proto_rawDescOnce sync.Once
@@ -1529,19 +1535,19 @@ func file_millrace_facts_v1_snapshot_proto_rawDescGZIP() []byte {
 var file_millrace_facts_v1_snapshot_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*Snapshot)(nil),              // 0: millrace.facts.v1.Snapshot
-	(*Term)(nil),                  // 1: millrace.facts.v1.Term
-	(*Key)(nil),                   // 2: millrace.facts.v1.Key
-	(*Certified)(nil),             // 3: millrace.facts.v1.Certified
+	(*TermStart)(nil),             // 1: millrace.facts.v1.TermStart
+	(*SubmissionKey)(nil),         // 2: millrace.facts.v1.SubmissionKey
+	(*WorkerCertificate)(nil),     // 3: millrace.facts.v1.WorkerCertificate
 	(*Job)(nil),                   // 4: millrace.facts.v1.Job
-	(*Pauses)(nil),                // 5: millrace.facts.v1.Pauses
-	(*Before)(nil),                // 6: millrace.facts.v1.Before
+	(*PauseClock)(nil),            // 5: millrace.facts.v1.PauseClock
+	(*SavedProgress)(nil),         // 6: millrace.facts.v1.SavedProgress
 	(*Stage)(nil),                 // 7: millrace.facts.v1.Stage
 	(*DoneRanges)(nil),            // 8: millrace.facts.v1.DoneRanges
 	(*FailedRange)(nil),           // 9: millrace.facts.v1.FailedRange
 	(*workv1.JobIdentity)(nil),    // 10: millrace.work.v1.JobIdentity
-	(*Settings)(nil),              // 11: millrace.facts.v1.Settings
+	(*JobSettings)(nil),           // 11: millrace.facts.v1.JobSettings
 	(millracev1.JobState)(0),      // 12: millrace.v1.JobState
-	(*Fault)(nil),                 // 13: millrace.facts.v1.Fault
+	(*JobFailure)(nil),            // 13: millrace.facts.v1.JobFailure
 	(*workv1.Plan)(nil),           // 14: millrace.work.v1.Plan
 	(*millracev1.SlotTime)(nil),   // 15: millrace.v1.SlotTime
 	(*millracev1.Failure)(nil),    // 16: millrace.v1.Failure
@@ -1555,42 +1561,42 @@ var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*workv1.PostponedRetry)(nil), // 24: millrace.work.v1.PostponedRetry
 }
 var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
-	1,  // 0: millrace.facts.v1.Snapshot.terms:type_name -> millrace.facts.v1.Term
+	1,  // 0: millrace.facts.v1.Snapshot.terms:type_name -> millrace.facts.v1.TermStart
 	4,  // 1: millrace.facts.v1.Snapshot.jobs:type_name -> millrace.facts.v1.Job
-	2,  // 2: millrace.facts.v1.Snapshot.keys:type_name -> millrace.facts.v1.Key
-	3,  // 3: millrace.facts.v1.Snapshot.certified:type_name -> millrace.facts.v1.Certified
-	10, // 4: millrace.facts.v1.Key.identity:type_name -> millrace.work.v1.JobIdentity
-	11, // 5: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.Settings
+	2,  // 2: millrace.facts.v1.Snapshot.keys:type_name -> millrace.facts.v1.SubmissionKey
+	3,  // 3: millrace.facts.v1.Snapshot.worker_certificates:type_name -> millrace.facts.v1.WorkerCertificate
+	10, // 4: millrace.facts.v1.SubmissionKey.identity:type_name -> millrace.work.v1.JobIdentity
+	11, // 5: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.JobSettings
 	12, // 6: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
-	5,  // 7: millrace.facts.v1.Job.pauses:type_name -> millrace.facts.v1.Pauses
-	13, // 8: millrace.facts.v1.Job.fault:type_name -> millrace.facts.v1.Fault
+	5,  // 7: millrace.facts.v1.Job.pause_clock:type_name -> millrace.facts.v1.PauseClock
+	13, // 8: millrace.facts.v1.Job.failure:type_name -> millrace.facts.v1.JobFailure
 	14, // 9: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
 	7,  // 10: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
-	15, // 11: millrace.facts.v1.Job.time:type_name -> millrace.v1.SlotTime
-	16, // 12: millrace.facts.v1.Job.skips:type_name -> millrace.v1.Failure
-	16, // 13: millrace.facts.v1.Job.breaks:type_name -> millrace.v1.Failure
-	7,  // 14: millrace.facts.v1.Job.letters:type_name -> millrace.facts.v1.Stage
-	16, // 15: millrace.facts.v1.Job.restarted_by:type_name -> millrace.v1.Failure
-	17, // 16: millrace.facts.v1.Job.restarted_at:type_name -> millrace.work.v1.LakeSnapshot
-	6,  // 17: millrace.facts.v1.Job.before:type_name -> millrace.facts.v1.Before
+	15, // 11: millrace.facts.v1.Job.slot_time:type_name -> millrace.v1.SlotTime
+	16, // 12: millrace.facts.v1.Job.skipped_record_reports:type_name -> millrace.v1.Failure
+	16, // 13: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
+	7,  // 14: millrace.facts.v1.Job.dead_letters:type_name -> millrace.facts.v1.Stage
+	16, // 15: millrace.facts.v1.Job.type_widening_failure:type_name -> millrace.v1.Failure
+	17, // 16: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
+	6,  // 17: millrace.facts.v1.Job.progress_before_retry:type_name -> millrace.facts.v1.SavedProgress
 	18, // 18: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
-	6,  // 19: millrace.facts.v1.Job.suspended:type_name -> millrace.facts.v1.Before
-	14, // 20: millrace.facts.v1.Before.plan:type_name -> millrace.work.v1.Plan
-	7,  // 21: millrace.facts.v1.Before.stages:type_name -> millrace.facts.v1.Stage
-	16, // 22: millrace.facts.v1.Before.breaks:type_name -> millrace.v1.Failure
-	5,  // 23: millrace.facts.v1.Before.pauses:type_name -> millrace.facts.v1.Pauses
+	6,  // 19: millrace.facts.v1.Job.suspended_retry:type_name -> millrace.facts.v1.SavedProgress
+	14, // 20: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
+	7,  // 21: millrace.facts.v1.SavedProgress.stages:type_name -> millrace.facts.v1.Stage
+	16, // 22: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
+	5,  // 23: millrace.facts.v1.SavedProgress.pause_clock:type_name -> millrace.facts.v1.PauseClock
 	8,  // 24: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
 	9,  // 25: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
-	19, // 26: millrace.facts.v1.Stage.dead_letter_sum:type_name -> millrace.v1.Counters
-	19, // 27: millrace.facts.v1.Stage.sum:type_name -> millrace.v1.Counters
+	19, // 26: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
+	19, // 27: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
 	7,  // 28: millrace.facts.v1.Stage.past_rounds:type_name -> millrace.facts.v1.Stage
 	20, // 29: millrace.facts.v1.Stage.started:type_name -> millrace.facts.v1.RangeStarted
-	8,  // 30: millrace.facts.v1.Stage.queue:type_name -> millrace.facts.v1.DoneRanges
+	8,  // 30: millrace.facts.v1.Stage.input_queue:type_name -> millrace.facts.v1.DoneRanges
 	21, // 31: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
-	22, // 32: millrace.facts.v1.FailedRange.reported:type_name -> millrace.work.v1.Fence
+	22, // 32: millrace.facts.v1.FailedRange.logged_fences:type_name -> millrace.work.v1.Fence
 	23, // 33: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
 	16, // 34: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
-	24, // 35: millrace.facts.v1.FailedRange.postponed:type_name -> millrace.work.v1.PostponedRetry
+	24, // 35: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
 	36, // [36:36] is the sub-list for method output_type
 	36, // [36:36] is the sub-list for method input_type
 	36, // [36:36] is the sub-list for extension type_name

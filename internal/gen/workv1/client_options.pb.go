@@ -29,10 +29,10 @@ type ClientOptions struct {
 	// With keep_for 0: the client can discard the rows that it has read, for example because
 	// they go to a temporary file. The job may then start again with wider column types after
 	// it has sent rows. ReadResult fails with ABORTED, and the client reads from the beginning.
-	Rereads bool `protobuf:"varint,1,opt,name=rereads,proto3" json:"rereads,omitempty"`
+	CanReread bool `protobuf:"varint,1,opt,name=can_reread,json=canReread,proto3" json:"can_reread,omitempty"`
 	// The client took spec.time_zone from its machine, and the user didn't choose it. If a job with the
 	// same key already exists, that job keeps its own time zone.
-	LocalTimeZone bool `protobuf:"varint,2,opt,name=local_time_zone,json=localTimeZone,proto3" json:"local_time_zone,omitempty"`
+	UsesLocalTimeZone bool `protobuf:"varint,2,opt,name=uses_local_time_zone,json=usesLocalTimeZone,proto3" json:"uses_local_time_zone,omitempty"`
 	// The job's absolute paths that lead through symbolic links on the client, each with its real path. They only
 	// serve to compare jobs. At most 1,000 are allowed.
 	RealPaths map[string]string `protobuf:"bytes,3,rep,name=real_paths,json=realPaths,proto3" json:"real_paths,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -41,9 +41,9 @@ type ClientOptions struct {
 	ReplacesFile bool `protobuf:"varint,4,opt,name=replaces_file,json=replacesFile,proto3" json:"replaces_file,omitempty"`
 	// The client has determined that none of the job's Python functions is async, so the planner doesn't start an
 	// interpreter to find out. If a function is async after all, its calls don't overlap, and the job gets a note.
-	PlainFunctions bool `protobuf:"varint,5,opt,name=plain_functions,json=plainFunctions,proto3" json:"plain_functions,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	NoAsyncFunctions bool `protobuf:"varint,5,opt,name=no_async_functions,json=noAsyncFunctions,proto3" json:"no_async_functions,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ClientOptions) Reset() {
@@ -76,16 +76,16 @@ func (*ClientOptions) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_client_options_proto_rawDescGZIP(), []int{0}
 }
 
-func (x *ClientOptions) GetRereads() bool {
+func (x *ClientOptions) GetCanReread() bool {
 	if x != nil {
-		return x.Rereads
+		return x.CanReread
 	}
 	return false
 }
 
-func (x *ClientOptions) GetLocalTimeZone() bool {
+func (x *ClientOptions) GetUsesLocalTimeZone() bool {
 	if x != nil {
-		return x.LocalTimeZone
+		return x.UsesLocalTimeZone
 	}
 	return false
 }
@@ -104,9 +104,9 @@ func (x *ClientOptions) GetReplacesFile() bool {
 	return false
 }
 
-func (x *ClientOptions) GetPlainFunctions() bool {
+func (x *ClientOptions) GetNoAsyncFunctions() bool {
 	if x != nil {
-		return x.PlainFunctions
+		return x.NoAsyncFunctions
 	}
 	return false
 }
@@ -115,14 +115,15 @@ var File_millrace_work_v1_client_options_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_client_options_proto_rawDesc = "" +
 	"\n" +
-	"%millrace/work/v1/client_options.proto\x12\x10millrace.work.v1\"\xac\x02\n" +
-	"\rClientOptions\x12\x18\n" +
-	"\arereads\x18\x01 \x01(\bR\arereads\x12&\n" +
-	"\x0flocal_time_zone\x18\x02 \x01(\bR\rlocalTimeZone\x12M\n" +
+	"%millrace/work/v1/client_options.proto\x12\x10millrace.work.v1\"\xbf\x02\n" +
+	"\rClientOptions\x12\x1d\n" +
+	"\n" +
+	"can_reread\x18\x01 \x01(\bR\tcanReread\x12/\n" +
+	"\x14uses_local_time_zone\x18\x02 \x01(\bR\x11usesLocalTimeZone\x12M\n" +
 	"\n" +
 	"real_paths\x18\x03 \x03(\v2..millrace.work.v1.ClientOptions.RealPathsEntryR\trealPaths\x12#\n" +
-	"\rreplaces_file\x18\x04 \x01(\bR\freplacesFile\x12'\n" +
-	"\x0fplain_functions\x18\x05 \x01(\bR\x0eplainFunctions\x1a<\n" +
+	"\rreplaces_file\x18\x04 \x01(\bR\freplacesFile\x12,\n" +
+	"\x12no_async_functions\x18\x05 \x01(\bR\x10noAsyncFunctions\x1a<\n" +
 	"\x0eRealPathsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B9Z7github.com/millrace/millrace/internal/gen/workv1;workv1b\x06proto3"

@@ -41,7 +41,7 @@ type MemberMetadata struct {
 	Term *uint64 `protobuf:"fixed64,6,opt,name=term,proto3,oneof" json:"term,omitempty"`
 	// The name of the log that a coordinator leads, in 16 bytes; zeros if it doesn't lead. Leaders with
 	// different names use different stores.
-	Log           []byte `protobuf:"bytes,7,opt,name=log,proto3" json:"log,omitempty"`
+	LogName       []byte `protobuf:"bytes,7,opt,name=log_name,json=logName,proto3" json:"log_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -118,9 +118,9 @@ func (x *MemberMetadata) GetTerm() uint64 {
 	return 0
 }
 
-func (x *MemberMetadata) GetLog() []byte {
+func (x *MemberMetadata) GetLogName() []byte {
 	if x != nil {
-		return x.Log
+		return x.LogName
 	}
 	return nil
 }
@@ -129,15 +129,15 @@ var File_millrace_work_v1_gossip_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_gossip_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/work/v1/gossip.proto\x12\x10millrace.work.v1\"\xba\x01\n" +
+	"\x1dmillrace/work/v1/gossip.proto\x12\x10millrace.work.v1\"\xc3\x01\n" +
 	"\x0eMemberMetadata\x12\x12\n" +
 	"\x04role\x18\x01 \x01(\tR\x04role\x12\x1c\n" +
 	"\taddresses\x18\x02 \x03(\tR\taddresses\x12\x14\n" +
 	"\x05slots\x18\x03 \x01(\x04R\x05slots\x12\x12\n" +
 	"\x04zone\x18\x04 \x01(\tR\x04zone\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\tR\aversion\x12\x17\n" +
-	"\x04term\x18\x06 \x01(\x06H\x00R\x04term\x88\x01\x01\x12\x10\n" +
-	"\x03log\x18\a \x01(\fR\x03logB\a\n" +
+	"\x04term\x18\x06 \x01(\x06H\x00R\x04term\x88\x01\x01\x12\x19\n" +
+	"\blog_name\x18\a \x01(\fR\alogNameB\a\n" +
 	"\x05_termB9Z7github.com/millrace/millrace/internal/gen/workv1;workv1b\x06proto3"
 
 var (

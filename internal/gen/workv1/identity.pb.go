@@ -25,19 +25,19 @@ const (
 type JobIdentity struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A hash of each option that a retry can't change, by its path in a job file.
-	Fields map[string]uint64 `protobuf:"bytes,1,rep,name=fields,proto3" json:"fields,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"fixed64,2,opt,name=value"`
+	OptionHashes map[string]uint64 `protobuf:"bytes,1,rep,name=option_hashes,json=optionHashes,proto3" json:"option_hashes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"fixed64,2,opt,name=value"`
 	// A hash of the output's name; 0 if the result goes to the client.
-	Output uint64 `protobuf:"fixed64,2,opt,name=output,proto3" json:"output,omitempty"`
+	OutputHash uint64 `protobuf:"fixed64,2,opt,name=output_hash,json=outputHash,proto3" json:"output_hash,omitempty"`
 	// The job replaces all data in its output.
-	Overwrites bool `protobuf:"varint,3,opt,name=overwrites,proto3" json:"overwrites,omitempty"`
+	OverwritesOutput bool `protobuf:"varint,3,opt,name=overwrites_output,json=overwritesOutput,proto3" json:"overwrites_output,omitempty"`
 	// As in ClientOptions.
-	LocalTimeZone bool `protobuf:"varint,4,opt,name=local_time_zone,json=localTimeZone,proto3" json:"local_time_zone,omitempty"`
-	// A hash of the bookmark's name, or else `output`; 0 if the job changes no bookmark.
-	Bookmark uint64 `protobuf:"fixed64,5,opt,name=bookmark,proto3" json:"bookmark,omitempty"`
+	UsesLocalTimeZone bool `protobuf:"varint,4,opt,name=uses_local_time_zone,json=usesLocalTimeZone,proto3" json:"uses_local_time_zone,omitempty"`
+	// A hash of the bookmark's name, or else `output_hash`; 0 if the job changes no bookmark.
+	BookmarkHash uint64 `protobuf:"fixed64,5,opt,name=bookmark_hash,json=bookmarkHash,proto3" json:"bookmark_hash,omitempty"`
 	// As in JobSpec.
 	Incremental bool `protobuf:"varint,6,opt,name=incremental,proto3" json:"incremental,omitempty"`
 	// The job forgets the earlier runs of its bookmark.
-	StartsOver bool `protobuf:"varint,7,opt,name=starts_over,json=startsOver,proto3" json:"starts_over,omitempty"`
+	ResetsBookmark bool `protobuf:"varint,7,opt,name=resets_bookmark,json=resetsBookmark,proto3" json:"resets_bookmark,omitempty"`
 	// The job's output is also one of its inputs.
 	ReadsOutput   bool `protobuf:"varint,8,opt,name=reads_output,json=readsOutput,proto3" json:"reads_output,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -74,37 +74,37 @@ func (*JobIdentity) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_identity_proto_rawDescGZIP(), []int{0}
 }
 
-func (x *JobIdentity) GetFields() map[string]uint64 {
+func (x *JobIdentity) GetOptionHashes() map[string]uint64 {
 	if x != nil {
-		return x.Fields
+		return x.OptionHashes
 	}
 	return nil
 }
 
-func (x *JobIdentity) GetOutput() uint64 {
+func (x *JobIdentity) GetOutputHash() uint64 {
 	if x != nil {
-		return x.Output
+		return x.OutputHash
 	}
 	return 0
 }
 
-func (x *JobIdentity) GetOverwrites() bool {
+func (x *JobIdentity) GetOverwritesOutput() bool {
 	if x != nil {
-		return x.Overwrites
+		return x.OverwritesOutput
 	}
 	return false
 }
 
-func (x *JobIdentity) GetLocalTimeZone() bool {
+func (x *JobIdentity) GetUsesLocalTimeZone() bool {
 	if x != nil {
-		return x.LocalTimeZone
+		return x.UsesLocalTimeZone
 	}
 	return false
 }
 
-func (x *JobIdentity) GetBookmark() uint64 {
+func (x *JobIdentity) GetBookmarkHash() uint64 {
 	if x != nil {
-		return x.Bookmark
+		return x.BookmarkHash
 	}
 	return 0
 }
@@ -116,9 +116,9 @@ func (x *JobIdentity) GetIncremental() bool {
 	return false
 }
 
-func (x *JobIdentity) GetStartsOver() bool {
+func (x *JobIdentity) GetResetsBookmark() bool {
 	if x != nil {
-		return x.StartsOver
+		return x.ResetsBookmark
 	}
 	return false
 }
@@ -134,20 +134,18 @@ var File_millrace_work_v1_identity_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_identity_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/work/v1/identity.proto\x12\x10millrace.work.v1\"\xed\x02\n" +
-	"\vJobIdentity\x12A\n" +
-	"\x06fields\x18\x01 \x03(\v2).millrace.work.v1.JobIdentity.FieldsEntryR\x06fields\x12\x16\n" +
-	"\x06output\x18\x02 \x01(\x06R\x06output\x12\x1e\n" +
-	"\n" +
-	"overwrites\x18\x03 \x01(\bR\n" +
-	"overwrites\x12&\n" +
-	"\x0flocal_time_zone\x18\x04 \x01(\bR\rlocalTimeZone\x12\x1a\n" +
-	"\bbookmark\x18\x05 \x01(\x06R\bbookmark\x12 \n" +
-	"\vincremental\x18\x06 \x01(\bR\vincremental\x12\x1f\n" +
-	"\vstarts_over\x18\a \x01(\bR\n" +
-	"startsOver\x12!\n" +
-	"\freads_output\x18\b \x01(\bR\vreadsOutput\x1a9\n" +
-	"\vFieldsEntry\x12\x10\n" +
+	"\x1fmillrace/work/v1/identity.proto\x12\x10millrace.work.v1\"\xb6\x03\n" +
+	"\vJobIdentity\x12T\n" +
+	"\roption_hashes\x18\x01 \x03(\v2/.millrace.work.v1.JobIdentity.OptionHashesEntryR\foptionHashes\x12\x1f\n" +
+	"\voutput_hash\x18\x02 \x01(\x06R\n" +
+	"outputHash\x12+\n" +
+	"\x11overwrites_output\x18\x03 \x01(\bR\x10overwritesOutput\x12/\n" +
+	"\x14uses_local_time_zone\x18\x04 \x01(\bR\x11usesLocalTimeZone\x12#\n" +
+	"\rbookmark_hash\x18\x05 \x01(\x06R\fbookmarkHash\x12 \n" +
+	"\vincremental\x18\x06 \x01(\bR\vincremental\x12'\n" +
+	"\x0fresets_bookmark\x18\a \x01(\bR\x0eresetsBookmark\x12!\n" +
+	"\freads_output\x18\b \x01(\bR\vreadsOutput\x1a?\n" +
+	"\x11OptionHashesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01B9Z7github.com/millrace/millrace/internal/gen/workv1;workv1b\x06proto3"
 
@@ -166,10 +164,10 @@ func file_millrace_work_v1_identity_proto_rawDescGZIP() []byte {
 var file_millrace_work_v1_identity_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
 var file_millrace_work_v1_identity_proto_goTypes = []any{
 	(*JobIdentity)(nil), // 0: millrace.work.v1.JobIdentity
-	nil,                 // 1: millrace.work.v1.JobIdentity.FieldsEntry
+	nil,                 // 1: millrace.work.v1.JobIdentity.OptionHashesEntry
 }
 var file_millrace_work_v1_identity_proto_depIdxs = []int32{
-	1, // 0: millrace.work.v1.JobIdentity.fields:type_name -> millrace.work.v1.JobIdentity.FieldsEntry
+	1, // 0: millrace.work.v1.JobIdentity.option_hashes:type_name -> millrace.work.v1.JobIdentity.OptionHashesEntry
 	1, // [1:1] is the sub-list for method output_type
 	1, // [1:1] is the sub-list for method input_type
 	1, // [1:1] is the sub-list for extension type_name

@@ -159,7 +159,7 @@ const (
 	StageInput_STAGE_INPUT_COLLECT StageInput = 2
 	// Outputs of earlier stages, divided into StagePlan.partitions.
 	StageInput_STAGE_INPUT_PARTITIONS StageInput = 3
-	// Outputs of earlier stages, in source order. Each record of the first Read is a position.
+	// Outputs of earlier stages, in source order. Each record of the first StageRead is a position.
 	StageInput_STAGE_INPUT_RECORDS StageInput = 4
 )
 
@@ -633,7 +633,7 @@ type Plan struct {
 	// The columns with guessed types that the job's queries only copy to the result. A
 	// restart may read them as VARCHAR.
 	PassedOn []string `protobuf:"bytes,20,rep,name=passed_on,json=passedOn,proto3" json:"passed_on,omitempty"`
-	// The fragments of a plan with more than 1,000, if JobContext.may_list_files allows it. It is set
+	// The fragments of a plan with more than 1,000, if JobContext.may_use_file_list allows it. It is set
 	// only in the planner's outcome.
 	FileList *FileList `protobuf:"bytes,21,opt,name=file_list,json=fileList,proto3" json:"file_list,omitempty"`
 	// The table that is the source of a job without an input. It has only its name and its source.
@@ -2578,7 +2578,7 @@ type StagePlan struct {
 	// The stage's input.
 	Input StageInput `protobuf:"varint,3,opt,name=input,proto3,enum=millrace.work.v1.StageInput" json:"input,omitempty"`
 	// How the input is cut into batches.
-	Cut *Cut `protobuf:"bytes,4,opt,name=cut,proto3" json:"cut,omitempty"`
+	Cut *CutPolicy `protobuf:"bytes,4,opt,name=cut,proto3" json:"cut,omitempty"`
 	// The combiner, which merges adjacent outputs of this stage into one of the same kind. Without
 	// it, outputs can be concatenated.
 	Combine *Step `protobuf:"bytes,5,opt,name=combine,proto3" json:"combine,omitempty"`
@@ -2602,7 +2602,7 @@ type StagePlan struct {
 	LaterTables []*ListedTable `protobuf:"bytes,201,rep,name=later_tables,json=laterTables,proto3" json:"later_tables,omitempty"`
 	// The outputs of earlier stages that this stage reads. If it reads no fragments, the first is the
 	// input of its first step; without any, that is all outputs of the previous stage.
-	Reads []*Read `protobuf:"bytes,12,rep,name=reads,proto3" json:"reads,omitempty"`
+	Reads []*StageRead `protobuf:"bytes,12,rep,name=reads,proto3" json:"reads,omitempty"`
 	// The fragments of a stage that reads some. If absent, it reads all fragments of the plan.
 	Scan *Scan `protobuf:"bytes,13,opt,name=scan,proto3" json:"scan,omitempty"`
 	// The number of positions of a stage that reads partitions; 1 to 65,536. A batch reads a range of
@@ -2613,9 +2613,9 @@ type StagePlan struct {
 	// only outputs that this stage or the replaced stages read; the others may be deleted.
 	Replans bool `protobuf:"varint,15,opt,name=replans,proto3" json:"replans,omitempty"`
 	// Set if a step calls the user's code record by record, or in groups of records.
-	Calls *Calls `protobuf:"bytes,16,opt,name=calls,proto3" json:"calls,omitempty"`
+	Calls *CallTraits `protobuf:"bytes,16,opt,name=calls,proto3" json:"calls,omitempty"`
 	// Set if a step is a program, unless that is warm or gets batches that may be bisected.
-	Invocations *Invocations `protobuf:"bytes,230,opt,name=invocations,proto3" json:"invocations,omitempty"`
+	Invocations *InvocationTraits `protobuf:"bytes,230,opt,name=invocations,proto3" json:"invocations,omitempty"`
 	// The stage's records go to the client. UUID and JSON columns have Arrow's extension types there,
 	// and are text between stages.
 	Exports bool `protobuf:"varint,17,opt,name=exports,proto3" json:"exports,omitempty"`
@@ -2679,7 +2679,7 @@ func (x *StagePlan) GetInput() StageInput {
 	return StageInput_STAGE_INPUT_UNSPECIFIED
 }
 
-func (x *StagePlan) GetCut() *Cut {
+func (x *StagePlan) GetCut() *CutPolicy {
 	if x != nil {
 		return x.Cut
 	}
@@ -2749,7 +2749,7 @@ func (x *StagePlan) GetLaterTables() []*ListedTable {
 	return nil
 }
 
-func (x *StagePlan) GetReads() []*Read {
+func (x *StagePlan) GetReads() []*StageRead {
 	if x != nil {
 		return x.Reads
 	}
@@ -2777,14 +2777,14 @@ func (x *StagePlan) GetReplans() bool {
 	return false
 }
 
-func (x *StagePlan) GetCalls() *Calls {
+func (x *StagePlan) GetCalls() *CallTraits {
 	if x != nil {
 		return x.Calls
 	}
 	return nil
 }
 
-func (x *StagePlan) GetInvocations() *Invocations {
+func (x *StagePlan) GetInvocations() *InvocationTraits {
 	if x != nil {
 		return x.Invocations
 	}
@@ -2876,14 +2876,14 @@ func (x *ListedTable) GetDigest() []byte {
 	return nil
 }
 
-// Calls describes a stage whose records may be slow, and costly to repeat. Its batches start with
+// CallTraits describes a stage whose records may be slow, and costly to repeat. Its batches start with
 // one call, and grow by measured time. A batch makes one call at a time.
-type Calls struct {
+type CallTraits struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The index of the first step that makes calls.
 	Step uint32 `protobuf:"varint,1,opt,name=step,proto3" json:"step,omitempty"`
 	// That step's records are those of the stage's input, so a batch can end before any of them: see
-	// Outcome.stop.
+	// Outcome.early_stop.
 	MayStop bool `protobuf:"varint,2,opt,name=may_stop,json=mayStop,proto3" json:"may_stop,omitempty"`
 	// The positions of one call, on average; at least 1.
 	Positions int64 `protobuf:"varint,3,opt,name=positions,proto3" json:"positions,omitempty"`
@@ -2899,20 +2899,20 @@ type Calls struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Calls) Reset() {
-	*x = Calls{}
+func (x *CallTraits) Reset() {
+	*x = CallTraits{}
 	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Calls) String() string {
+func (x *CallTraits) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Calls) ProtoMessage() {}
+func (*CallTraits) ProtoMessage() {}
 
-func (x *Calls) ProtoReflect() protoreflect.Message {
+func (x *CallTraits) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2924,62 +2924,62 @@ func (x *Calls) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Calls.ProtoReflect.Descriptor instead.
-func (*Calls) Descriptor() ([]byte, []int) {
+// Deprecated: Use CallTraits.ProtoReflect.Descriptor instead.
+func (*CallTraits) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
-func (x *Calls) GetStep() uint32 {
+func (x *CallTraits) GetStep() uint32 {
 	if x != nil {
 		return x.Step
 	}
 	return 0
 }
 
-func (x *Calls) GetMayStop() bool {
+func (x *CallTraits) GetMayStop() bool {
 	if x != nil {
 		return x.MayStop
 	}
 	return false
 }
 
-func (x *Calls) GetPositions() int64 {
+func (x *CallTraits) GetPositions() int64 {
 	if x != nil {
 		return x.Positions
 	}
 	return 0
 }
 
-func (x *Calls) GetRetries() uint32 {
+func (x *CallTraits) GetRetries() uint32 {
 	if x != nil {
 		return x.Retries
 	}
 	return 0
 }
 
-func (x *Calls) GetShared() bool {
+func (x *CallTraits) GetShared() bool {
 	if x != nil {
 		return x.Shared
 	}
 	return false
 }
 
-func (x *Calls) GetTimed() bool {
+func (x *CallTraits) GetTimed() bool {
 	if x != nil {
 		return x.Timed
 	}
 	return false
 }
 
-func (x *Calls) GetOneCall() bool {
+func (x *CallTraits) GetOneCall() bool {
 	if x != nil {
 		return x.OneCall
 	}
 	return false
 }
 
-// Invocations has the facts that decide what a program's failed invocation means for its job.
-type Invocations struct {
+// InvocationTraits has the facts that decide what a program's failed invocation means for its job.
+type InvocationTraits struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Each batch is one item, such as a file, which is dead-lettered as a whole if its invocation fails.
 	OfItems bool `protobuf:"varint,1,opt,name=of_items,json=ofItems,proto3" json:"of_items,omitempty"`
@@ -2991,20 +2991,20 @@ type Invocations struct {
 	sizeCache      protoimpl.SizeCache
 }
 
-func (x *Invocations) Reset() {
-	*x = Invocations{}
+func (x *InvocationTraits) Reset() {
+	*x = InvocationTraits{}
 	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Invocations) String() string {
+func (x *InvocationTraits) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Invocations) ProtoMessage() {}
+func (*InvocationTraits) ProtoMessage() {}
 
-func (x *Invocations) ProtoReflect() protoreflect.Message {
+func (x *InvocationTraits) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3016,26 +3016,26 @@ func (x *Invocations) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Invocations.ProtoReflect.Descriptor instead.
-func (*Invocations) Descriptor() ([]byte, []int) {
+// Deprecated: Use InvocationTraits.ProtoReflect.Descriptor instead.
+func (*InvocationTraits) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
-func (x *Invocations) GetOfItems() bool {
+func (x *InvocationTraits) GetOfItems() bool {
 	if x != nil {
 		return x.OfItems
 	}
 	return false
 }
 
-func (x *Invocations) GetCombined() bool {
+func (x *InvocationTraits) GetCombined() bool {
 	if x != nil {
 		return x.Combined
 	}
 	return false
 }
 
-func (x *Invocations) GetReplacesOutput() bool {
+func (x *InvocationTraits) GetReplacesOutput() bool {
 	if x != nil {
 		return x.ReplacesOutput
 	}
@@ -3106,8 +3106,8 @@ func (x *Scan) GetTable() *Table {
 	return nil
 }
 
-// Read is an edge of the plan's graph: a stage reads the outputs of earlier stages.
-type Read struct {
+// StageRead is an edge of the plan's graph: a stage reads the outputs of earlier stages.
+type StageRead struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The earlier stages, from 1. Their outputs are concatenated in this order.
 	Stages []uint32 `protobuf:"varint,1,rep,packed,name=stages,proto3" json:"stages,omitempty"`
@@ -3125,20 +3125,20 @@ type Read struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Read) Reset() {
-	*x = Read{}
+func (x *StageRead) Reset() {
+	*x = StageRead{}
 	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Read) String() string {
+func (x *StageRead) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Read) ProtoMessage() {}
+func (*StageRead) ProtoMessage() {}
 
-func (x *Read) ProtoReflect() protoreflect.Message {
+func (x *StageRead) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3150,48 +3150,48 @@ func (x *Read) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Read.ProtoReflect.Descriptor instead.
-func (*Read) Descriptor() ([]byte, []int) {
+// Deprecated: Use StageRead.ProtoReflect.Descriptor instead.
+func (*StageRead) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
-func (x *Read) GetStages() []uint32 {
+func (x *StageRead) GetStages() []uint32 {
 	if x != nil {
 		return x.Stages
 	}
 	return nil
 }
 
-func (x *Read) GetMode() ReadMode {
+func (x *StageRead) GetMode() ReadMode {
 	if x != nil {
 		return x.Mode
 	}
 	return ReadMode_READ_MODE_UNSPECIFIED
 }
 
-func (x *Read) GetTable() string {
+func (x *StageRead) GetTable() string {
 	if x != nil {
 		return x.Table
 	}
 	return ""
 }
 
-func (x *Read) GetKey() string {
+func (x *StageRead) GetKey() string {
 	if x != nil {
 		return x.Key
 	}
 	return ""
 }
 
-func (x *Read) GetMaySplit() bool {
+func (x *StageRead) GetMaySplit() bool {
 	if x != nil {
 		return x.MaySplit
 	}
 	return false
 }
 
-// Cut is how a stage's input is cut into batches.
-type Cut struct {
+// CutPolicy is how a stage's input is cut into batches.
+type CutPolicy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The rule.
 	Rule CutRule `protobuf:"varint,1,opt,name=rule,proto3,enum=millrace.work.v1.CutRule" json:"rule,omitempty"`
@@ -3205,7 +3205,7 @@ type Cut struct {
 	// dead-lettered bad records.
 	Seen bool `protobuf:"varint,5,opt,name=seen,proto3" json:"seen,omitempty"`
 	// Batches run one after another, and each output is only the input of the next batch.
-	// Outcome.last ends the stage.
+	// Outcome.is_last ends the stage.
 	Serial bool `protobuf:"varint,6,opt,name=serial,proto3" json:"serial,omitempty"`
 	// Each batch repeats work, such as building a join's hash table. It should therefore have at least
 	// this many bytes, unless slots would then stay idle.
@@ -3214,20 +3214,20 @@ type Cut struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Cut) Reset() {
-	*x = Cut{}
+func (x *CutPolicy) Reset() {
+	*x = CutPolicy{}
 	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Cut) String() string {
+func (x *CutPolicy) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Cut) ProtoMessage() {}
+func (*CutPolicy) ProtoMessage() {}
 
-func (x *Cut) ProtoReflect() protoreflect.Message {
+func (x *CutPolicy) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3239,54 +3239,54 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Cut.ProtoReflect.Descriptor instead.
-func (*Cut) Descriptor() ([]byte, []int) {
+// Deprecated: Use CutPolicy.ProtoReflect.Descriptor instead.
+func (*CutPolicy) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
-func (x *Cut) GetRule() CutRule {
+func (x *CutPolicy) GetRule() CutRule {
 	if x != nil {
 		return x.Rule
 	}
 	return CutRule_CUT_RULE_UNSPECIFIED
 }
 
-func (x *Cut) GetSize() int64 {
+func (x *CutPolicy) GetSize() int64 {
 	if x != nil {
 		return x.Size
 	}
 	return 0
 }
 
-func (x *Cut) GetMaxFiles() uint32 {
+func (x *CutPolicy) GetMaxFiles() uint32 {
 	if x != nil {
 		return x.MaxFiles
 	}
 	return 0
 }
 
-func (x *Cut) GetWholeFiles() bool {
+func (x *CutPolicy) GetWholeFiles() bool {
 	if x != nil {
 		return x.WholeFiles
 	}
 	return false
 }
 
-func (x *Cut) GetSeen() bool {
+func (x *CutPolicy) GetSeen() bool {
 	if x != nil {
 		return x.Seen
 	}
 	return false
 }
 
-func (x *Cut) GetSerial() bool {
+func (x *CutPolicy) GetSerial() bool {
 	if x != nil {
 		return x.Serial
 	}
 	return false
 }
 
-func (x *Cut) GetLeastBytes() int64 {
+func (x *CutPolicy) GetLeastBytes() int64 {
 	if x != nil {
 		return x.LeastBytes
 	}
@@ -5506,7 +5506,7 @@ type Table struct {
 	Files *Plan `protobuf:"bytes,3,opt,name=files,proto3" json:"files,omitempty"`
 	// The table's columns: the files' own, and the Hive partition columns.
 	Columns []*Column `protobuf:"bytes,4,rep,name=columns,proto3" json:"columns,omitempty"`
-	// The records come from the Read of this name, and not from files. They are cast to `columns`.
+	// The records come from the StageRead of this name, and not from files. They are cast to `columns`.
 	OfStages bool `protobuf:"varint,5,opt,name=of_stages,json=ofStages,proto3" json:"of_stages,omitempty"`
 	// The table is a stream's. Workers list its files for each batch, and reload them after a change.
 	Reloads       bool `protobuf:"varint,6,opt,name=reloads,proto3" json:"reloads,omitempty"`
@@ -6532,12 +6532,12 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06number\x18\x03 \x01(\x05R\x06number\x12\x12\n" +
 	"\x04from\x18\x04 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x05 \x01(\x03R\x02to\x12\x14\n" +
-	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"\xfb\x06\n" +
+	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"\x90\a\n" +
 	"\tStagePlan\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12,\n" +
 	"\x05steps\x18\x02 \x03(\v2\x16.millrace.work.v1.StepR\x05steps\x122\n" +
-	"\x05input\x18\x03 \x01(\x0e2\x1c.millrace.work.v1.StageInputR\x05input\x12'\n" +
-	"\x03cut\x18\x04 \x01(\v2\x15.millrace.work.v1.CutR\x03cut\x120\n" +
+	"\x05input\x18\x03 \x01(\x0e2\x1c.millrace.work.v1.StageInputR\x05input\x12-\n" +
+	"\x03cut\x18\x04 \x01(\v2\x1b.millrace.work.v1.CutPolicyR\x03cut\x120\n" +
 	"\acombine\x18\x05 \x01(\v2\x16.millrace.work.v1.StepR\acombine\x12\x1a\n" +
 	"\brequires\x18\x06 \x03(\tR\brequires\x124\n" +
 	"\x06output\x18\a \x01(\x0e2\x1c.millrace.work.v1.OutputKindR\x06output\x12\x16\n" +
@@ -6547,15 +6547,15 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	" \x01(\x03H\x00R\vprefixLimit\x88\x01\x01\x12\x18\n" +
 	"\acommits\x18\v \x01(\bR\acommits\x12\x18\n" +
 	"\aby_item\x18\xc8\x01 \x01(\bR\x06byItem\x12A\n" +
-	"\flater_tables\x18\xc9\x01 \x03(\v2\x1d.millrace.work.v1.ListedTableR\vlaterTables\x12,\n" +
-	"\x05reads\x18\f \x03(\v2\x16.millrace.work.v1.ReadR\x05reads\x12*\n" +
+	"\flater_tables\x18\xc9\x01 \x03(\v2\x1d.millrace.work.v1.ListedTableR\vlaterTables\x121\n" +
+	"\x05reads\x18\f \x03(\v2\x1b.millrace.work.v1.StageReadR\x05reads\x12*\n" +
 	"\x04scan\x18\r \x01(\v2\x16.millrace.work.v1.ScanR\x04scan\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x0e \x01(\rR\n" +
 	"partitions\x12\x18\n" +
-	"\areplans\x18\x0f \x01(\bR\areplans\x12-\n" +
-	"\x05calls\x18\x10 \x01(\v2\x17.millrace.work.v1.CallsR\x05calls\x12@\n" +
-	"\vinvocations\x18\xe6\x01 \x01(\v2\x1d.millrace.work.v1.InvocationsR\vinvocations\x12\x18\n" +
+	"\areplans\x18\x0f \x01(\bR\areplans\x122\n" +
+	"\x05calls\x18\x10 \x01(\v2\x1c.millrace.work.v1.CallTraitsR\x05calls\x12E\n" +
+	"\vinvocations\x18\xe6\x01 \x01(\v2\".millrace.work.v1.InvocationTraitsR\vinvocations\x12\x18\n" +
 	"\aexports\x18\x11 \x01(\bR\aexports\x12\x16\n" +
 	"\x06pieces\x18\x13 \x01(\bR\x06pieces\x12\x14\n" +
 	"\x05feeds\x18\x12 \x01(\bR\x05feedsB\x0f\n" +
@@ -6563,31 +6563,32 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\vListedTable\x12-\n" +
 	"\x05table\x18\x01 \x01(\v2\x17.millrace.work.v1.TableR\x05table\x12\x14\n" +
 	"\x05files\x18\x02 \x01(\x03R\x05files\x12\x16\n" +
-	"\x06digest\x18\x03 \x01(\fR\x06digest\"\xb8\x01\n" +
-	"\x05Calls\x12\x12\n" +
+	"\x06digest\x18\x03 \x01(\fR\x06digest\"\xbd\x01\n" +
+	"\n" +
+	"CallTraits\x12\x12\n" +
 	"\x04step\x18\x01 \x01(\rR\x04step\x12\x19\n" +
 	"\bmay_stop\x18\x02 \x01(\bR\amayStop\x12\x1c\n" +
 	"\tpositions\x18\x03 \x01(\x03R\tpositions\x12\x18\n" +
 	"\aretries\x18\x04 \x01(\rR\aretries\x12\x16\n" +
 	"\x06shared\x18\x06 \x01(\bR\x06shared\x12\x14\n" +
 	"\x05timed\x18\a \x01(\bR\x05timed\x12\x1a\n" +
-	"\bone_call\x18\xb0\x04 \x01(\bR\aoneCall\"m\n" +
-	"\vInvocations\x12\x19\n" +
+	"\bone_call\x18\xb0\x04 \x01(\bR\aoneCall\"r\n" +
+	"\x10InvocationTraits\x12\x19\n" +
 	"\bof_items\x18\x01 \x01(\bR\aofItems\x12\x1a\n" +
 	"\bcombined\x18\x02 \x01(\bR\bcombined\x12'\n" +
 	"\x0freplaces_output\x18\x03 \x01(\bR\x0ereplacesOutput\"a\n" +
 	"\x04Scan\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\rR\x05first\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12-\n" +
-	"\x05table\x18\x03 \x01(\v2\x17.millrace.work.v1.TableR\x05table\"\x93\x01\n" +
-	"\x04Read\x12\x16\n" +
+	"\x05table\x18\x03 \x01(\v2\x17.millrace.work.v1.TableR\x05table\"\x98\x01\n" +
+	"\tStageRead\x12\x16\n" +
 	"\x06stages\x18\x01 \x03(\rR\x06stages\x12.\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x1a.millrace.work.v1.ReadModeR\x04mode\x12\x14\n" +
 	"\x05table\x18\x03 \x01(\tR\x05table\x12\x10\n" +
 	"\x03key\x18\x04 \x01(\tR\x03key\x12\x1b\n" +
 	"\tmay_split\x18\n" +
-	" \x01(\bR\bmaySplit\"\xd3\x01\n" +
-	"\x03Cut\x12-\n" +
+	" \x01(\bR\bmaySplit\"\xd9\x01\n" +
+	"\tCutPolicy\x12-\n" +
 	"\x04rule\x18\x01 \x01(\x0e2\x19.millrace.work.v1.CutRuleR\x04rule\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x1b\n" +
 	"\tmax_files\x18\x03 \x01(\rR\bmaxFiles\x12\x1f\n" +
@@ -6971,11 +6972,11 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(*Partition)(nil),                 // 27: millrace.work.v1.Partition
 	(*StagePlan)(nil),                 // 28: millrace.work.v1.StagePlan
 	(*ListedTable)(nil),               // 29: millrace.work.v1.ListedTable
-	(*Calls)(nil),                     // 30: millrace.work.v1.Calls
-	(*Invocations)(nil),               // 31: millrace.work.v1.Invocations
+	(*CallTraits)(nil),                // 30: millrace.work.v1.CallTraits
+	(*InvocationTraits)(nil),          // 31: millrace.work.v1.InvocationTraits
 	(*Scan)(nil),                      // 32: millrace.work.v1.Scan
-	(*Read)(nil),                      // 33: millrace.work.v1.Read
-	(*Cut)(nil),                       // 34: millrace.work.v1.Cut
+	(*StageRead)(nil),                 // 33: millrace.work.v1.StageRead
+	(*CutPolicy)(nil),                 // 34: millrace.work.v1.CutPolicy
 	(*Step)(nil),                      // 35: millrace.work.v1.Step
 	(*GroupStep)(nil),                 // 36: millrace.work.v1.GroupStep
 	(*BlankStep)(nil),                 // 37: millrace.work.v1.BlankStep
@@ -7067,19 +7068,19 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	26,  // 39: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
 	35,  // 40: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
 	2,   // 41: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
-	34,  // 42: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
+	34,  // 42: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.CutPolicy
 	35,  // 43: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
 	3,   // 44: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
 	73,  // 45: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
 	29,  // 46: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
-	33,  // 47: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
+	33,  // 47: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.StageRead
 	32,  // 48: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
-	30,  // 49: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
-	31,  // 50: millrace.work.v1.StagePlan.invocations:type_name -> millrace.work.v1.Invocations
+	30,  // 49: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.CallTraits
+	31,  // 50: millrace.work.v1.StagePlan.invocations:type_name -> millrace.work.v1.InvocationTraits
 	58,  // 51: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
 	58,  // 52: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
-	1,   // 53: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
-	4,   // 54: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
+	1,   // 53: millrace.work.v1.StageRead.mode:type_name -> millrace.work.v1.ReadMode
+	4,   // 54: millrace.work.v1.CutPolicy.rule:type_name -> millrace.work.v1.CutRule
 	55,  // 55: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
 	59,  // 56: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
 	60,  // 57: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep

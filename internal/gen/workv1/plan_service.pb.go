@@ -308,22 +308,22 @@ type ResumeToken struct {
 	// that no token is empty.
 	Version *uint64 `protobuf:"varint,1,opt,name=version,proto3,oneof" json:"version,omitempty"`
 	// The number of outputs that the reader has in full.
-	Outputs int64 `protobuf:"varint,2,opt,name=outputs,proto3" json:"outputs,omitempty"`
+	OutputsRead int64 `protobuf:"varint,2,opt,name=outputs_read,json=outputsRead,proto3" json:"outputs_read,omitempty"`
 	// The number of bytes that the reader has after those outputs.
-	Bytes int64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	ByteOffset int64 `protobuf:"varint,3,opt,name=byte_offset,json=byteOffset,proto3" json:"byte_offset,omitempty"`
 	// For records, a hash of the columns. For text, the end of those outputs.
-	Carried []byte `protobuf:"bytes,4,opt,name=carried,proto3" json:"carried,omitempty"`
+	JoinState []byte `protobuf:"bytes,4,opt,name=join_state,json=joinState,proto3" json:"join_state,omitempty"`
 	// The number of the job whose result is read.
 	Job uint64 `protobuf:"varint,5,opt,name=job,proto3" json:"job,omitempty"`
 	// In an unordered result: the start and the end of each range whose outputs the reader has in full.
-	Ranges []int64 `protobuf:"varint,240,rep,packed,name=ranges,proto3" json:"ranges,omitempty"`
+	ReadBounds []int64 `protobuf:"varint,240,rep,packed,name=read_bounds,json=readBounds,proto3" json:"read_bounds,omitempty"`
 	// In an unordered result: the start of the range that is being sent, and how many of its outputs
 	// the reader has in full.
-	PartFrom int64 `protobuf:"varint,241,opt,name=part_from,json=partFrom,proto3" json:"part_from,omitempty"`
-	// See `part_from`.
-	PartOutputs   int64 `protobuf:"varint,242,opt,name=part_outputs,json=partOutputs,proto3" json:"part_outputs,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	PartialRangeFrom int64 `protobuf:"varint,241,opt,name=partial_range_from,json=partialRangeFrom,proto3" json:"partial_range_from,omitempty"`
+	// See `partial_range_from`.
+	PartialRangeOutputs int64 `protobuf:"varint,242,opt,name=partial_range_outputs,json=partialRangeOutputs,proto3" json:"partial_range_outputs,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *ResumeToken) Reset() {
@@ -363,23 +363,23 @@ func (x *ResumeToken) GetVersion() uint64 {
 	return 0
 }
 
-func (x *ResumeToken) GetOutputs() int64 {
+func (x *ResumeToken) GetOutputsRead() int64 {
 	if x != nil {
-		return x.Outputs
+		return x.OutputsRead
 	}
 	return 0
 }
 
-func (x *ResumeToken) GetBytes() int64 {
+func (x *ResumeToken) GetByteOffset() int64 {
 	if x != nil {
-		return x.Bytes
+		return x.ByteOffset
 	}
 	return 0
 }
 
-func (x *ResumeToken) GetCarried() []byte {
+func (x *ResumeToken) GetJoinState() []byte {
 	if x != nil {
-		return x.Carried
+		return x.JoinState
 	}
 	return nil
 }
@@ -391,23 +391,23 @@ func (x *ResumeToken) GetJob() uint64 {
 	return 0
 }
 
-func (x *ResumeToken) GetRanges() []int64 {
+func (x *ResumeToken) GetReadBounds() []int64 {
 	if x != nil {
-		return x.Ranges
+		return x.ReadBounds
 	}
 	return nil
 }
 
-func (x *ResumeToken) GetPartFrom() int64 {
+func (x *ResumeToken) GetPartialRangeFrom() int64 {
 	if x != nil {
-		return x.PartFrom
+		return x.PartialRangeFrom
 	}
 	return 0
 }
 
-func (x *ResumeToken) GetPartOutputs() int64 {
+func (x *ResumeToken) GetPartialRangeOutputs() int64 {
 	if x != nil {
-		return x.PartOutputs
+		return x.PartialRangeOutputs
 	}
 	return 0
 }
@@ -436,16 +436,19 @@ const file_millrace_work_v1_plan_service_proto_rawDesc = "" +
 	"\x05place\x18\x03 \x01(\v2\x12.millrace.v1.PlaceR\x05place\"y\n" +
 	"\x10GetBatchResponse\x126\n" +
 	"\acontext\x18\x01 \x01(\v2\x1c.millrace.work.v1.JobContextR\acontext\x12-\n" +
-	"\x05lease\x18\x02 \x01(\v2\x17.millrace.work.v1.LeaseR\x05lease\"\xef\x01\n" +
+	"\x05lease\x18\x02 \x01(\v2\x17.millrace.work.v1.LeaseR\x05lease\"\xb3\x02\n" +
 	"\vResumeToken\x12\x1d\n" +
-	"\aversion\x18\x01 \x01(\x04H\x00R\aversion\x88\x01\x01\x12\x18\n" +
-	"\aoutputs\x18\x02 \x01(\x03R\aoutputs\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12\x18\n" +
-	"\acarried\x18\x04 \x01(\fR\acarried\x12\x10\n" +
-	"\x03job\x18\x05 \x01(\x04R\x03job\x12\x17\n" +
-	"\x06ranges\x18\xf0\x01 \x03(\x03R\x06ranges\x12\x1c\n" +
-	"\tpart_from\x18\xf1\x01 \x01(\x03R\bpartFrom\x12\"\n" +
-	"\fpart_outputs\x18\xf2\x01 \x01(\x03R\vpartOutputsB\n" +
+	"\aversion\x18\x01 \x01(\x04H\x00R\aversion\x88\x01\x01\x12!\n" +
+	"\foutputs_read\x18\x02 \x01(\x03R\voutputsRead\x12\x1f\n" +
+	"\vbyte_offset\x18\x03 \x01(\x03R\n" +
+	"byteOffset\x12\x1d\n" +
+	"\n" +
+	"join_state\x18\x04 \x01(\fR\tjoinState\x12\x10\n" +
+	"\x03job\x18\x05 \x01(\x04R\x03job\x12 \n" +
+	"\vread_bounds\x18\xf0\x01 \x03(\x03R\n" +
+	"readBounds\x12-\n" +
+	"\x12partial_range_from\x18\xf1\x01 \x01(\x03R\x10partialRangeFrom\x123\n" +
+	"\x15partial_range_outputs\x18\xf2\x01 \x01(\x03R\x13partialRangeOutputsB\n" +
 	"\n" +
 	"\b_version2\xb9\x01\n" +
 	"\vPlanService\x12W\n" +

@@ -39,7 +39,7 @@ const (
 	Link_LINK_ORIGIN Link = 3
 	// A job's input or output, in a bucket or on a web server.
 	Link_LINK_BUCKET Link = 4
-	// Outputs that another worker holds.
+	// The local outputs of another worker.
 	Link_LINK_WORKER Link = 5
 )
 
@@ -91,55 +91,55 @@ func (Link) EnumDescriptor() ([]byte, []int) {
 }
 
 // How a retry completes the output that its job has committed before.
-type Repair int32
+type RepairMode int32
 
 const (
 	// The job has committed nothing yet.
-	Repair_REPAIR_UNSPECIFIED Repair = 0
+	RepairMode_REPAIR_MODE_UNSPECIFIED RepairMode = 0
 	// The retry's result is what was missing. It is added.
-	Repair_REPAIR_ADD Repair = 1
+	RepairMode_REPAIR_MODE_ADD RepairMode = 1
 	// The retry's result is whole. It replaces the job's earlier results, and no others.
-	Repair_REPAIR_REPLACE Repair = 2
+	RepairMode_REPAIR_MODE_REPLACE RepairMode = 2
 )
 
-// Enum value maps for Repair.
+// Enum value maps for RepairMode.
 var (
-	Repair_name = map[int32]string{
-		0: "REPAIR_UNSPECIFIED",
-		1: "REPAIR_ADD",
-		2: "REPAIR_REPLACE",
+	RepairMode_name = map[int32]string{
+		0: "REPAIR_MODE_UNSPECIFIED",
+		1: "REPAIR_MODE_ADD",
+		2: "REPAIR_MODE_REPLACE",
 	}
-	Repair_value = map[string]int32{
-		"REPAIR_UNSPECIFIED": 0,
-		"REPAIR_ADD":         1,
-		"REPAIR_REPLACE":     2,
+	RepairMode_value = map[string]int32{
+		"REPAIR_MODE_UNSPECIFIED": 0,
+		"REPAIR_MODE_ADD":         1,
+		"REPAIR_MODE_REPLACE":     2,
 	}
 )
 
-func (x Repair) Enum() *Repair {
-	p := new(Repair)
+func (x RepairMode) Enum() *RepairMode {
+	p := new(RepairMode)
 	*p = x
 	return p
 }
 
-func (x Repair) String() string {
+func (x RepairMode) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (Repair) Descriptor() protoreflect.EnumDescriptor {
+func (RepairMode) Descriptor() protoreflect.EnumDescriptor {
 	return file_millrace_work_v1_session_proto_enumTypes[1].Descriptor()
 }
 
-func (Repair) Type() protoreflect.EnumType {
+func (RepairMode) Type() protoreflect.EnumType {
 	return &file_millrace_work_v1_session_proto_enumTypes[1]
 }
 
-func (x Repair) Number() protoreflect.EnumNumber {
+func (x RepairMode) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use Repair.Descriptor instead.
-func (Repair) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use RepairMode.Descriptor instead.
+func (RepairMode) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{1}
 }
 
@@ -155,24 +155,24 @@ type SessionRequest struct {
 	Outcomes []*Outcome `protobuf:"bytes,3,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
 	// A heartbeat.
 	Heartbeat *Heartbeat `protobuf:"bytes,4,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
-	// The worker is draining, and takes no new leases.
-	Drain bool `protobuf:"varint,5,opt,name=drain,proto3" json:"drain,omitempty"`
-	// A piece of an encoded SessionRequest, at most 1 MiB. A large request is sent in pieces, in
-	// consecutive messages that have no other fields. It may have 64 MiB. Pieces renew the leases.
-	Piece []byte `protobuf:"bytes,6,opt,name=piece,proto3" json:"piece,omitempty"`
-	// This piece completes the request.
-	LastPiece bool `protobuf:"varint,7,opt,name=last_piece,json=lastPiece,proto3" json:"last_piece,omitempty"`
+	// The worker takes no new leases.
+	IsDraining bool `protobuf:"varint,5,opt,name=is_draining,json=isDraining,proto3" json:"is_draining,omitempty"`
+	// A chunk of an encoded SessionRequest, at most 1 MiB. A large request is sent in chunks, in
+	// consecutive messages that have no other fields. It may have 64 MiB. Chunks renew the leases.
+	Chunk []byte `protobuf:"bytes,6,opt,name=chunk,proto3" json:"chunk,omitempty"`
+	// This chunk completes the request.
+	IsLastChunk bool `protobuf:"varint,7,opt,name=is_last_chunk,json=isLastChunk,proto3" json:"is_last_chunk,omitempty"`
 	// The calls that wait for their job's rate. An entry replaces the job's unanswered one, and is
 	// ignored unless the worker has a lease of the job.
-	Permits []*Permits `protobuf:"bytes,8,rep,name=permits,proto3" json:"permits,omitempty"`
-	// Answers to SessionResponse.migrate. Each output that the worker has held for these jobs is now in
+	PermitRequests []*RatePermits `protobuf:"bytes,8,rep,name=permit_requests,json=permitRequests,proto3" json:"permit_requests,omitempty"`
+	// Answers to SessionResponse.jobs_to_migrate. Each local output of these jobs is now in
 	// the store, or lost.
-	Migrated []uint64 `protobuf:"varint,330,rep,packed,name=migrated,proto3" json:"migrated,omitempty"`
+	MigratedJobs []uint64 `protobuf:"varint,330,rep,packed,name=migrated_jobs,json=migratedJobs,proto3" json:"migrated_jobs,omitempty"`
 	// Answers to SessionResponse.ended_jobs and stopped_jobs. The programs of these jobs have exited, and
 	// the worker has finished writing their logs to the store.
-	FlushedLogs   []uint64 `protobuf:"varint,331,rep,packed,name=flushed_logs,json=flushedLogs,proto3" json:"flushed_logs,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	LogFlushedJobs []uint64 `protobuf:"varint,331,rep,packed,name=log_flushed_jobs,json=logFlushedJobs,proto3" json:"log_flushed_jobs,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SessionRequest) Reset() {
@@ -233,50 +233,50 @@ func (x *SessionRequest) GetHeartbeat() *Heartbeat {
 	return nil
 }
 
-func (x *SessionRequest) GetDrain() bool {
+func (x *SessionRequest) GetIsDraining() bool {
 	if x != nil {
-		return x.Drain
+		return x.IsDraining
 	}
 	return false
 }
 
-func (x *SessionRequest) GetPiece() []byte {
+func (x *SessionRequest) GetChunk() []byte {
 	if x != nil {
-		return x.Piece
+		return x.Chunk
 	}
 	return nil
 }
 
-func (x *SessionRequest) GetLastPiece() bool {
+func (x *SessionRequest) GetIsLastChunk() bool {
 	if x != nil {
-		return x.LastPiece
+		return x.IsLastChunk
 	}
 	return false
 }
 
-func (x *SessionRequest) GetPermits() []*Permits {
+func (x *SessionRequest) GetPermitRequests() []*RatePermits {
 	if x != nil {
-		return x.Permits
+		return x.PermitRequests
 	}
 	return nil
 }
 
-func (x *SessionRequest) GetMigrated() []uint64 {
+func (x *SessionRequest) GetMigratedJobs() []uint64 {
 	if x != nil {
-		return x.Migrated
+		return x.MigratedJobs
 	}
 	return nil
 }
 
-func (x *SessionRequest) GetFlushedLogs() []uint64 {
+func (x *SessionRequest) GetLogFlushedJobs() []uint64 {
 	if x != nil {
-		return x.FlushedLogs
+		return x.LogFlushedJobs
 	}
 	return nil
 }
 
-// Permits is a number of calls under a job's rate.
-type Permits struct {
+// RatePermits is a number of calls under a job's rate.
+type RatePermits struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job's number.
 	Job uint64 `protobuf:"varint,1,opt,name=job,proto3" json:"job,omitempty"`
@@ -288,20 +288,20 @@ type Permits struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Permits) Reset() {
-	*x = Permits{}
+func (x *RatePermits) Reset() {
+	*x = RatePermits{}
 	mi := &file_millrace_work_v1_session_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Permits) String() string {
+func (x *RatePermits) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Permits) ProtoMessage() {}
+func (*RatePermits) ProtoMessage() {}
 
-func (x *Permits) ProtoReflect() protoreflect.Message {
+func (x *RatePermits) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_work_v1_session_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -313,26 +313,26 @@ func (x *Permits) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Permits.ProtoReflect.Descriptor instead.
-func (*Permits) Descriptor() ([]byte, []int) {
+// Deprecated: Use RatePermits.ProtoReflect.Descriptor instead.
+func (*RatePermits) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{1}
 }
 
-func (x *Permits) GetJob() uint64 {
+func (x *RatePermits) GetJob() uint64 {
 	if x != nil {
 		return x.Job
 	}
 	return 0
 }
 
-func (x *Permits) GetCalls() uint32 {
+func (x *RatePermits) GetCalls() uint32 {
 	if x != nil {
 		return x.Calls
 	}
 	return 0
 }
 
-func (x *Permits) GetStep() uint32 {
+func (x *RatePermits) GetStep() uint32 {
 	if x != nil {
 		return x.Step
 	}
@@ -349,7 +349,7 @@ type Attach struct {
 	// Increases with each restart of the worker. It distinguishes processes with the same name.
 	Incarnation uint64 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// The worker's protocol version. A coordinator accepts its own version and the previous one.
-	Protocol uint32 `protobuf:"varint,4,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	ProtocolVersion uint32 `protobuf:"varint,4,opt,name=protocol_version,json=protocolVersion,proto3" json:"protocol_version,omitempty"`
 	// The version of the worker's binary.
 	Version string `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`
 	// The number of batches that the worker can run at once; 1 to 4,096.
@@ -373,13 +373,13 @@ type Attach struct {
 	// The jobs for which the worker has state. SessionResponse.ended_jobs then names the ones that
 	// ended while the worker was disconnected.
 	Jobs []uint64 `protobuf:"varint,14,rep,packed,name=jobs,proto3" json:"jobs,omitempty"`
-	// The worker could read a private store: see Attached.store_private.
+	// The worker could read a private store: see Attached.is_store_private.
 	ReadsPrivateStore bool `protobuf:"varint,15,opt,name=reads_private_store,json=readsPrivateStore,proto3" json:"reads_private_store,omitempty"`
 	// A random number that identifies the worker's supervisor; 0 without one. A supervisor starts a
 	// new process only after the previous one has crashed.
-	Supervisor uint64 `protobuf:"fixed64,16,opt,name=supervisor,proto3" json:"supervisor,omitempty"`
+	SupervisorId uint64 `protobuf:"fixed64,16,opt,name=supervisor_id,json=supervisorId,proto3" json:"supervisor_id,omitempty"`
 	// The last crash under this supervisor; absent before the first.
-	Crash *Crash `protobuf:"bytes,17,opt,name=crash,proto3" json:"crash,omitempty"`
+	LastCrash *Crash `protobuf:"bytes,17,opt,name=last_crash,json=lastCrash,proto3" json:"last_crash,omitempty"`
 	// The number of the worker's GPUs; at most 64.
 	Gpus uint32 `protobuf:"varint,18,opt,name=gpus,proto3" json:"gpus,omitempty"`
 	// The time until the worker must stop its batches, because its allocation ends; absent if it has
@@ -389,9 +389,9 @@ type Attach struct {
 	Cores uint32 `protobuf:"varint,210,opt,name=cores,proto3" json:"cores,omitempty"`
 	// The name of the worker's machine, as its pool knows it; at most 520 bytes.
 	Host string `protobuf:"bytes,320,opt,name=host,proto3" json:"host,omitempty"`
-	// The name of the log of the worker's cluster, as in Attached.log. The leader of any other log
+	// The name of the log of the worker's cluster, as in Attached.log_name. The leader of any other log
 	// refuses the session before it looks at the leases. Empty if the worker accepts any log here.
-	RequiredLog []byte `protobuf:"bytes,321,opt,name=required_log,json=requiredLog,proto3" json:"required_log,omitempty"`
+	RequiredLogName []byte `protobuf:"bytes,321,opt,name=required_log_name,json=requiredLogName,proto3" json:"required_log_name,omitempty"`
 	// The worker's port for other workers, as IP:PORT; empty if it has none. The port is open only
 	// while the worker takes part in a shuffle.
 	ExchangeAddress string `protobuf:"bytes,330,opt,name=exchange_address,json=exchangeAddress,proto3" json:"exchange_address,omitempty"`
@@ -450,9 +450,9 @@ func (x *Attach) GetIncarnation() uint64 {
 	return 0
 }
 
-func (x *Attach) GetProtocol() uint32 {
+func (x *Attach) GetProtocolVersion() uint32 {
 	if x != nil {
-		return x.Protocol
+		return x.ProtocolVersion
 	}
 	return 0
 }
@@ -534,16 +534,16 @@ func (x *Attach) GetReadsPrivateStore() bool {
 	return false
 }
 
-func (x *Attach) GetSupervisor() uint64 {
+func (x *Attach) GetSupervisorId() uint64 {
 	if x != nil {
-		return x.Supervisor
+		return x.SupervisorId
 	}
 	return 0
 }
 
-func (x *Attach) GetCrash() *Crash {
+func (x *Attach) GetLastCrash() *Crash {
 	if x != nil {
-		return x.Crash
+		return x.LastCrash
 	}
 	return nil
 }
@@ -576,9 +576,9 @@ func (x *Attach) GetHost() string {
 	return ""
 }
 
-func (x *Attach) GetRequiredLog() []byte {
+func (x *Attach) GetRequiredLogName() []byte {
 	if x != nil {
-		return x.RequiredLog
+		return x.RequiredLogName
 	}
 	return nil
 }
@@ -599,7 +599,7 @@ type Crash struct {
 	Reason string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	// The process ended itself, because one attempt could not be stopped. That attempt's outcome is
 	// in Attach.outcomes, and the other attempts are not suspected.
-	Deliberate    bool `protobuf:"varint,3,opt,name=deliberate,proto3" json:"deliberate,omitempty"`
+	WasDeliberate bool `protobuf:"varint,3,opt,name=was_deliberate,json=wasDeliberate,proto3" json:"was_deliberate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -648,9 +648,9 @@ func (x *Crash) GetReason() string {
 	return ""
 }
 
-func (x *Crash) GetDeliberate() bool {
+func (x *Crash) GetWasDeliberate() bool {
 	if x != nil {
-		return x.Deliberate
+		return x.WasDeliberate
 	}
 	return false
 }
@@ -660,11 +660,11 @@ func (x *Crash) GetDeliberate() bool {
 type Fence struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The random ID of the granting coordinator's log.
-	Log uint64 `protobuf:"fixed64,1,opt,name=log,proto3" json:"log,omitempty"`
+	LogId uint64 `protobuf:"fixed64,1,opt,name=log_id,json=logId,proto3" json:"log_id,omitempty"`
 	// The leader's term.
 	Term uint64 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
 	// The lease's number in its term, from 1.
-	Lease uint64 `protobuf:"varint,3,opt,name=lease,proto3" json:"lease,omitempty"`
+	LeaseNumber uint64 `protobuf:"varint,3,opt,name=lease_number,json=leaseNumber,proto3" json:"lease_number,omitempty"`
 	// The number of logged facts that the lease depends on. The lease is void if a failover loses any
 	// of them.
 	RequiredFacts uint64 `protobuf:"varint,4,opt,name=required_facts,json=requiredFacts,proto3" json:"required_facts,omitempty"`
@@ -706,9 +706,9 @@ func (*Fence) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{4}
 }
 
-func (x *Fence) GetLog() uint64 {
+func (x *Fence) GetLogId() uint64 {
 	if x != nil {
-		return x.Log
+		return x.LogId
 	}
 	return 0
 }
@@ -720,9 +720,9 @@ func (x *Fence) GetTerm() uint64 {
 	return 0
 }
 
-func (x *Fence) GetLease() uint64 {
+func (x *Fence) GetLeaseNumber() uint64 {
 	if x != nil {
-		return x.Lease
+		return x.LeaseNumber
 	}
 	return 0
 }
@@ -753,11 +753,11 @@ type HeldLease struct {
 	// The number of slots that the lease uses.
 	Slots uint32 `protobuf:"varint,4,opt,name=slots,proto3" json:"slots,omitempty"`
 	// The lease's processor has started.
-	Started bool `protobuf:"varint,5,opt,name=started,proto3" json:"started,omitempty"`
+	HasStarted bool `protobuf:"varint,5,opt,name=has_started,json=hasStarted,proto3" json:"has_started,omitempty"`
 	// As in Lease.
-	SlotSharer bool `protobuf:"varint,6,opt,name=slot_sharer,json=slotSharer,proto3" json:"slot_sharer,omitempty"`
+	SharesSlot bool `protobuf:"varint,6,opt,name=shares_slot,json=sharesSlot,proto3" json:"shares_slot,omitempty"`
 	// As in Lease.
-	Gpus uint64 `protobuf:"varint,10,opt,name=gpus,proto3" json:"gpus,omitempty"`
+	GpuMask uint64 `protobuf:"varint,10,opt,name=gpu_mask,json=gpuMask,proto3" json:"gpu_mask,omitempty"`
 	// As in Progress. After a stop, it is the first position that has had no call.
 	ReturnedFrom  int64 `protobuf:"varint,240,opt,name=returned_from,json=returnedFrom,proto3" json:"returned_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -822,23 +822,23 @@ func (x *HeldLease) GetSlots() uint32 {
 	return 0
 }
 
-func (x *HeldLease) GetStarted() bool {
+func (x *HeldLease) GetHasStarted() bool {
 	if x != nil {
-		return x.Started
+		return x.HasStarted
 	}
 	return false
 }
 
-func (x *HeldLease) GetSlotSharer() bool {
+func (x *HeldLease) GetSharesSlot() bool {
 	if x != nil {
-		return x.SlotSharer
+		return x.SharesSlot
 	}
 	return false
 }
 
-func (x *HeldLease) GetGpus() uint64 {
+func (x *HeldLease) GetGpuMask() uint64 {
 	if x != nil {
-		return x.Gpus
+		return x.GpuMask
 	}
 	return 0
 }
@@ -855,11 +855,11 @@ type Credit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of additional leases.
 	Leases uint32 `protobuf:"varint,1,opt,name=leases,proto3" json:"leases,omitempty"`
-	// The longest expected duration of a prefetched lease. Such a lease waits for a slot, and can't
+	// The limit on a prefetched lease's expected duration. Such a lease waits for a slot, and can't
 	// run elsewhere meanwhile. If absent, no lease is prefetched.
-	Ahead         *durationpb.Duration `protobuf:"bytes,2,opt,name=ahead,proto3" json:"ahead,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	MaxPrefetchDuration *durationpb.Duration `protobuf:"bytes,2,opt,name=max_prefetch_duration,json=maxPrefetchDuration,proto3" json:"max_prefetch_duration,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *Credit) Reset() {
@@ -899,9 +899,9 @@ func (x *Credit) GetLeases() uint32 {
 	return 0
 }
 
-func (x *Credit) GetAhead() *durationpb.Duration {
+func (x *Credit) GetMaxPrefetchDuration() *durationpb.Duration {
 	if x != nil {
-		return x.Ahead
+		return x.MaxPrefetchDuration
 	}
 	return nil
 }
@@ -1010,15 +1010,15 @@ type Progress struct {
 	Status string `protobuf:"bytes,4,opt,name=status,proto3" json:"status,omitempty"`
 	// The record of a call that has taken over a second so far; at most 400 bytes.
 	SlowRecord string `protobuf:"bytes,5,opt,name=slow_record,json=slowRecord,proto3" json:"slow_record,omitempty"`
-	// The share of the batch's work that is done, from 0 to 1; 0 if unknown.
-	ShareDone float32 `protobuf:"fixed32,6,opt,name=share_done,json=shareDone,proto3" json:"share_done,omitempty"`
+	// From 0 to 1; 0 if unknown.
+	FractionDone float32 `protobuf:"fixed32,6,opt,name=fraction_done,json=fractionDone,proto3" json:"fraction_done,omitempty"`
 	// A stream's state.
 	Stream *millracev1.StreamStatus `protobuf:"bytes,7,opt,name=stream,proto3" json:"stream,omitempty"`
 	// As in Outcome.
-	Input string `protobuf:"bytes,8,opt,name=input,proto3" json:"input,omitempty"`
+	InputName string `protobuf:"bytes,8,opt,name=input_name,json=inputName,proto3" json:"input_name,omitempty"`
 	// The record whose call is running or waits for its retry, if it is known.
-	Call *millracev1.Item `protobuf:"bytes,9,opt,name=call,proto3" json:"call,omitempty"`
-	// The running programs that have news; at most 16.
+	CurrentCall *millracev1.Item `protobuf:"bytes,9,opt,name=current_call,json=currentCall,proto3" json:"current_call,omitempty"`
+	// The running programs that have something new to report; at most 16.
 	Programs []*millracev1.RunningProgram `protobuf:"bytes,250,rep,name=programs,proto3" json:"programs,omitempty"`
 	// The batch makes no call from this position on, and counts as if its range ended here; 0 if it
 	// keeps its range. All later messages about the lease repeat the value.
@@ -1094,9 +1094,9 @@ func (x *Progress) GetSlowRecord() string {
 	return ""
 }
 
-func (x *Progress) GetShareDone() float32 {
+func (x *Progress) GetFractionDone() float32 {
 	if x != nil {
-		return x.ShareDone
+		return x.FractionDone
 	}
 	return 0
 }
@@ -1108,16 +1108,16 @@ func (x *Progress) GetStream() *millracev1.StreamStatus {
 	return nil
 }
 
-func (x *Progress) GetInput() string {
+func (x *Progress) GetInputName() string {
 	if x != nil {
-		return x.Input
+		return x.InputName
 	}
 	return ""
 }
 
-func (x *Progress) GetCall() *millracev1.Item {
+func (x *Progress) GetCurrentCall() *millracev1.Item {
 	if x != nil {
-		return x.Call
+		return x.CurrentCall
 	}
 	return nil
 }
@@ -1241,20 +1241,20 @@ type Outcome struct {
 	Plan *Plan `protobuf:"bytes,9,opt,name=plan,proto3" json:"plan,omitempty"`
 	// For a lease of kind BISECT: at most 2 ascending positions at which to cut the batch. Empty if
 	// the batch is one record.
-	Cuts []int64 `protobuf:"varint,10,rep,packed,name=cuts,proto3" json:"cuts,omitempty"`
+	SplitPoints []int64 `protobuf:"varint,10,rep,packed,name=split_points,json=splitPoints,proto3" json:"split_points,omitempty"`
 	// The dead letters, as frames with one DeadLetter each.
-	Letters *Output `protobuf:"bytes,11,opt,name=letters,proto3" json:"letters,omitempty"`
+	DeadLetters *Output `protobuf:"bytes,11,opt,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
 	// In a serial stage: the input has ended, and this batch is the last. After a RepeatStep: this
 	// round is the last.
-	Last bool `protobuf:"varint,12,opt,name=last,proto3" json:"last,omitempty"`
+	IsLast bool `protobuf:"varint,12,opt,name=is_last,json=isLast,proto3" json:"is_last,omitempty"`
 	// The attempt or its last invocation has failed, probably because the worker's own disk is full.
 	DiskFull bool `protobuf:"varint,15,opt,name=disk_full,json=diskFull,proto3" json:"disk_full,omitempty"`
 	// Set if a successful batch of calls ended early.
-	Stop *Stop `protobuf:"bytes,16,opt,name=stop,proto3" json:"stop,omitempty"`
+	EarlyStop *EarlyStop `protobuf:"bytes,16,opt,name=early_stop,json=earlyStop,proto3" json:"early_stop,omitempty"`
 	// In a batch of calls: the part of `elapsed` before the first record was read.
-	Seeking *durationpb.Duration `protobuf:"bytes,17,opt,name=seeking,proto3" json:"seeking,omitempty"`
+	SeekTime *durationpb.Duration `protobuf:"bytes,17,opt,name=seek_time,json=seekTime,proto3" json:"seek_time,omitempty"`
 	// In a batch of calls: the part of `elapsed` in which a process started and loaded its code.
-	Loading *durationpb.Duration `protobuf:"bytes,18,opt,name=loading,proto3" json:"loading,omitempty"`
+	LoadTime *durationpb.Duration `protobuf:"bytes,18,opt,name=load_time,json=loadTime,proto3" json:"load_time,omitempty"`
 	// The time of each of the stage's steps, without waits for the others.
 	StepTimes []*durationpb.Duration `protobuf:"bytes,19,rep,name=step_times,json=stepTimes,proto3" json:"step_times,omitempty"`
 	// The part of `elapsed` in which calls waited for the job's rate.
@@ -1264,13 +1264,13 @@ type Outcome struct {
 	// The latest error of a call that was repeated; at most 400 bytes.
 	RetriedError string `protobuf:"bytes,22,opt,name=retried_error,json=retriedError,proto3" json:"retried_error,omitempty"`
 	// The name of the batch's input from the source, for display; at most 400 bytes.
-	Input string `protobuf:"bytes,23,opt,name=input,proto3" json:"input,omitempty"`
+	InputName string `protobuf:"bytes,23,opt,name=input_name,json=inputName,proto3" json:"input_name,omitempty"`
 	// The failed, retried and slowest records of a batch of calls; at most 100.
-	Calls []*millracev1.Item `protobuf:"bytes,24,rep,name=calls,proto3" json:"calls,omitempty"`
+	NotableCalls []*millracev1.Item `protobuf:"bytes,24,rep,name=notable_calls,json=notableCalls,proto3" json:"notable_calls,omitempty"`
 	// The calls that repeated a failed call.
 	CallRetries uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries,proto3" json:"call_retries,omitempty"`
-	// The records whose calls succeeded after a failure, including those in `calls`.
-	Recovered uint32 `protobuf:"varint,26,opt,name=recovered,proto3" json:"recovered,omitempty"`
+	// The records whose calls succeeded after a failure, including those in `notable_calls`.
+	RecoveredRecords uint32 `protobuf:"varint,26,opt,name=recovered_records,json=recoveredRecords,proto3" json:"recovered_records,omitempty"`
 	// The part of `elapsed` in which a network link held the attempt up; absent if none did.
 	LinkWait *LinkWait `protobuf:"bytes,310,opt,name=link_wait,json=linkWait,proto3" json:"link_wait,omitempty"`
 	// As in Progress.
@@ -1378,23 +1378,23 @@ func (x *Outcome) GetPlan() *Plan {
 	return nil
 }
 
-func (x *Outcome) GetCuts() []int64 {
+func (x *Outcome) GetSplitPoints() []int64 {
 	if x != nil {
-		return x.Cuts
+		return x.SplitPoints
 	}
 	return nil
 }
 
-func (x *Outcome) GetLetters() *Output {
+func (x *Outcome) GetDeadLetters() *Output {
 	if x != nil {
-		return x.Letters
+		return x.DeadLetters
 	}
 	return nil
 }
 
-func (x *Outcome) GetLast() bool {
+func (x *Outcome) GetIsLast() bool {
 	if x != nil {
-		return x.Last
+		return x.IsLast
 	}
 	return false
 }
@@ -1406,23 +1406,23 @@ func (x *Outcome) GetDiskFull() bool {
 	return false
 }
 
-func (x *Outcome) GetStop() *Stop {
+func (x *Outcome) GetEarlyStop() *EarlyStop {
 	if x != nil {
-		return x.Stop
+		return x.EarlyStop
 	}
 	return nil
 }
 
-func (x *Outcome) GetSeeking() *durationpb.Duration {
+func (x *Outcome) GetSeekTime() *durationpb.Duration {
 	if x != nil {
-		return x.Seeking
+		return x.SeekTime
 	}
 	return nil
 }
 
-func (x *Outcome) GetLoading() *durationpb.Duration {
+func (x *Outcome) GetLoadTime() *durationpb.Duration {
 	if x != nil {
-		return x.Loading
+		return x.LoadTime
 	}
 	return nil
 }
@@ -1455,16 +1455,16 @@ func (x *Outcome) GetRetriedError() string {
 	return ""
 }
 
-func (x *Outcome) GetInput() string {
+func (x *Outcome) GetInputName() string {
 	if x != nil {
-		return x.Input
+		return x.InputName
 	}
 	return ""
 }
 
-func (x *Outcome) GetCalls() []*millracev1.Item {
+func (x *Outcome) GetNotableCalls() []*millracev1.Item {
 	if x != nil {
-		return x.Calls
+		return x.NotableCalls
 	}
 	return nil
 }
@@ -1476,9 +1476,9 @@ func (x *Outcome) GetCallRetries() uint32 {
 	return 0
 }
 
-func (x *Outcome) GetRecovered() uint32 {
+func (x *Outcome) GetRecoveredRecords() uint32 {
 	if x != nil {
-		return x.Recovered
+		return x.RecoveredRecords
 	}
 	return 0
 }
@@ -1511,38 +1511,38 @@ func (x *Outcome) GetUnreachablePartner() *ShuffleServer {
 	return nil
 }
 
-// Stop says where a batch of calls ended, because its time was over or a call failed. The output
-// and the counters cover only the positions before `at`. Later positions are leased again.
-type Stop struct {
+// EarlyStop says where a batch of calls ended, because its time was over or a call failed. The output
+// and the counters cover only the positions before `position`. Later positions are leased again.
+type EarlyStop struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The first position that is not done.
-	At int64 `protobuf:"varint,1,opt,name=at,proto3" json:"at,omitempty"`
-	// Set if the record at `at` failed in all its calls so far.
+	Position int64 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"`
+	// Set if the record at `position` failed in all its calls so far.
 	Failure *millracev1.Failure `protobuf:"bytes,2,opt,name=failure,proto3" json:"failure,omitempty"`
 	// With `failure`: the position after that record.
 	FailedTo int64 `protobuf:"varint,3,opt,name=failed_to,json=failedTo,proto3" json:"failed_to,omitempty"`
-	// With `failure`: the calls of that record. Outcome.calls omits it.
-	Call *millracev1.Item `protobuf:"bytes,4,opt,name=call,proto3" json:"call,omitempty"`
+	// With `failure`: the calls of that record. Outcome.notable_calls omits it.
+	FailedCall *millracev1.Item `protobuf:"bytes,4,opt,name=failed_call,json=failedCall,proto3" json:"failed_call,omitempty"`
 	// With `failure`: the record has a retry left, which a later lease makes.
-	Postponed     *PostponedRetry `protobuf:"bytes,240,opt,name=postponed,proto3" json:"postponed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	PostponedRetry *PostponedRetry `protobuf:"bytes,240,opt,name=postponed_retry,json=postponedRetry,proto3" json:"postponed_retry,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
-func (x *Stop) Reset() {
-	*x = Stop{}
+func (x *EarlyStop) Reset() {
+	*x = EarlyStop{}
 	mi := &file_millrace_work_v1_session_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Stop) String() string {
+func (x *EarlyStop) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Stop) ProtoMessage() {}
+func (*EarlyStop) ProtoMessage() {}
 
-func (x *Stop) ProtoReflect() protoreflect.Message {
+func (x *EarlyStop) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_work_v1_session_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1554,42 +1554,42 @@ func (x *Stop) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Stop.ProtoReflect.Descriptor instead.
-func (*Stop) Descriptor() ([]byte, []int) {
+// Deprecated: Use EarlyStop.ProtoReflect.Descriptor instead.
+func (*EarlyStop) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{11}
 }
 
-func (x *Stop) GetAt() int64 {
+func (x *EarlyStop) GetPosition() int64 {
 	if x != nil {
-		return x.At
+		return x.Position
 	}
 	return 0
 }
 
-func (x *Stop) GetFailure() *millracev1.Failure {
+func (x *EarlyStop) GetFailure() *millracev1.Failure {
 	if x != nil {
 		return x.Failure
 	}
 	return nil
 }
 
-func (x *Stop) GetFailedTo() int64 {
+func (x *EarlyStop) GetFailedTo() int64 {
 	if x != nil {
 		return x.FailedTo
 	}
 	return 0
 }
 
-func (x *Stop) GetCall() *millracev1.Item {
+func (x *EarlyStop) GetFailedCall() *millracev1.Item {
 	if x != nil {
-		return x.Call
+		return x.FailedCall
 	}
 	return nil
 }
 
-func (x *Stop) GetPostponed() *PostponedRetry {
+func (x *EarlyStop) GetPostponedRetry() *PostponedRetry {
 	if x != nil {
-		return x.Postponed
+		return x.PostponedRetry
 	}
 	return nil
 }
@@ -1600,7 +1600,7 @@ type PostponedRetry struct {
 	// The retry's number, from 1.
 	Number uint32 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
 	// The time to wait before it.
-	Pause         *durationpb.Duration `protobuf:"bytes,2,opt,name=pause,proto3" json:"pause,omitempty"`
+	Backoff       *durationpb.Duration `protobuf:"bytes,2,opt,name=backoff,proto3" json:"backoff,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1642,9 +1642,9 @@ func (x *PostponedRetry) GetNumber() uint32 {
 	return 0
 }
 
-func (x *PostponedRetry) GetPause() *durationpb.Duration {
+func (x *PostponedRetry) GetBackoff() *durationpb.Duration {
 	if x != nil {
-		return x.Pause
+		return x.Backoff
 	}
 	return nil
 }
@@ -1663,13 +1663,13 @@ type Output struct {
 	// The number of records.
 	Records int64 `protobuf:"varint,3,opt,name=records,proto3" json:"records,omitempty"`
 	// The number of batches whose outputs are included.
-	Count int64 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
-	// The store object that holds the frames; empty if they are in `data`.
+	BatchCount int64 `protobuf:"varint,4,opt,name=batch_count,json=batchCount,proto3" json:"batch_count,omitempty"`
+	// The store object that holds the frames; empty if they are in `inline_data`.
 	Object string `protobuf:"bytes,5,opt,name=object,proto3" json:"object,omitempty"`
 	// The object's size in bytes.
 	ObjectBytes int64 `protobuf:"varint,6,opt,name=object_bytes,json=objectBytes,proto3" json:"object_bytes,omitempty"`
 	// The frames, inline, if they take at most 64 KiB per batch.
-	Data []byte `protobuf:"bytes,7,opt,name=data,proto3" json:"data,omitempty"`
+	InlineData []byte `protobuf:"bytes,7,opt,name=inline_data,json=inlineData,proto3" json:"inline_data,omitempty"`
 	// The places inside the object at which a reader can start, ascending; at most 64.
 	SeekPoints []*SeekPoint `protobuf:"bytes,8,rep,name=seek_points,json=seekPoints,proto3" json:"seek_points,omitempty"`
 	// The bytes at the end of a keyed object that hold its index. Readers check it against the object.
@@ -1735,9 +1735,9 @@ func (x *Output) GetRecords() int64 {
 	return 0
 }
 
-func (x *Output) GetCount() int64 {
+func (x *Output) GetBatchCount() int64 {
 	if x != nil {
-		return x.Count
+		return x.BatchCount
 	}
 	return 0
 }
@@ -1756,9 +1756,9 @@ func (x *Output) GetObjectBytes() int64 {
 	return 0
 }
 
-func (x *Output) GetData() []byte {
+func (x *Output) GetInlineData() []byte {
 	if x != nil {
-		return x.Data
+		return x.InlineData
 	}
 	return nil
 }
@@ -1916,7 +1916,7 @@ type SessionResponse struct {
 	// The answer to attach.
 	Attached *Attached `protobuf:"bytes,1,opt,name=attached,proto3" json:"attached,omitempty"`
 	// Job contexts that grants in this or a later message refer to.
-	Jobs []*JobContext `protobuf:"bytes,2,rep,name=jobs,proto3" json:"jobs,omitempty"`
+	JobContexts []*JobContext `protobuf:"bytes,2,rep,name=job_contexts,json=jobContexts,proto3" json:"job_contexts,omitempty"`
 	// New leases.
 	Grants []*Lease `protobuf:"bytes,3,rep,name=grants,proto3" json:"grants,omitempty"`
 	// Outcomes that were durably accepted, or refused. The worker then forgets them.
@@ -1924,12 +1924,12 @@ type SessionResponse struct {
 	// Leases that must stop.
 	Revokes []*Revoke `protobuf:"bytes,5,rep,name=revokes,proto3" json:"revokes,omitempty"`
 	// The sequence number of the heartbeat that this message answers.
-	Heartbeat uint64 `protobuf:"varint,6,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
+	AckedHeartbeat uint64 `protobuf:"varint,6,opt,name=acked_heartbeat,json=ackedHeartbeat,proto3" json:"acked_heartbeat,omitempty"`
 	// The worker must finish its running leases, return its waiting ones, and exit.
 	Drain bool `protobuf:"varint,7,opt,name=drain,proto3" json:"drain,omitempty"`
 	// With `drain`: the grace period, after which running leases are returned. Default: the worker's
 	// setting. A drain without a deadline has the largest duration that fits in 64-bit nanoseconds.
-	DrainWithin *durationpb.Duration `protobuf:"bytes,8,opt,name=drain_within,json=drainWithin,proto3" json:"drain_within,omitempty"`
+	DrainTimeout *durationpb.Duration `protobuf:"bytes,8,opt,name=drain_timeout,json=drainTimeout,proto3" json:"drain_timeout,omitempty"`
 	// Jobs that have ended permanently. The worker can delete all their state.
 	EndedJobs []uint64 `protobuf:"varint,9,rep,packed,name=ended_jobs,json=endedJobs,proto3" json:"ended_jobs,omitempty"`
 	// Jobs that have ended, but may be retried. The worker frees their programs and uploads,
@@ -1937,22 +1937,22 @@ type SessionResponse struct {
 	StoppedJobs []uint64 `protobuf:"varint,10,rep,packed,name=stopped_jobs,json=stoppedJobs,proto3" json:"stopped_jobs,omitempty"`
 	// A warning for the worker's log, such as that it is under disk pressure.
 	Warning string `protobuf:"bytes,11,opt,name=warning,proto3" json:"warning,omitempty"`
-	// Answers to SessionRequest.permits: the calls that may start now. They may be more or fewer than
+	// Answers to SessionRequest.permit_requests: the calls that may start now. They may be more or fewer than
 	// the worker asked for.
-	Permits []*Permits `protobuf:"bytes,12,rep,name=permits,proto3" json:"permits,omitempty"`
+	GrantedPermits []*RatePermits `protobuf:"bytes,12,rep,name=granted_permits,json=grantedPermits,proto3" json:"granted_permits,omitempty"`
 	// Stages that are done, without positions. The worker ends their processes.
 	EndedStages []*millracev1.Range `protobuf:"bytes,13,rep,name=ended_stages,json=endedStages,proto3" json:"ended_stages,omitempty"`
 	// Attached.store_probe, if the coordinator has created the probe only after the attach.
 	StoreProbe string `protobuf:"bytes,300,opt,name=store_probe,json=storeProbe,proto3" json:"store_probe,omitempty"`
 	// Jobs whose outputs the worker must move to the store, because another worker can't reach it.
-	Migrate []uint64 `protobuf:"varint,330,rep,packed,name=migrate,proto3" json:"migrate,omitempty"`
-	// Objects that the worker holds, and can delete.
-	DropHeld []string `protobuf:"bytes,331,rep,name=drop_held,json=dropHeld,proto3" json:"drop_held,omitempty"`
+	JobsToMigrate []uint64 `protobuf:"varint,330,rep,packed,name=jobs_to_migrate,json=jobsToMigrate,proto3" json:"jobs_to_migrate,omitempty"`
+	// Objects on the worker's disk that it can delete.
+	LocalOutputsToDrop []string `protobuf:"bytes,331,rep,name=local_outputs_to_drop,json=localOutputsToDrop,proto3" json:"local_outputs_to_drop,omitempty"`
 	// Jobs in whose leases this worker is the partner. It accepts copies of their outputs until they
 	// stop or end.
 	PartnerJobs []uint64 `protobuf:"varint,332,rep,packed,name=partner_jobs,json=partnerJobs,proto3" json:"partner_jobs,omitempty"`
 	// Objects that the worker must upload to the store and keep serving, because their other copy is lost.
-	Repair []string `protobuf:"bytes,333,rep,name=repair,proto3" json:"repair,omitempty"`
+	ObjectsToRepair []string `protobuf:"bytes,333,rep,name=objects_to_repair,json=objectsToRepair,proto3" json:"objects_to_repair,omitempty"`
 	// The cluster's bans, which replace the ones that the worker knows. They accompany `attached`, and
 	// are sent again whenever they change.
 	Bans          *Bans `protobuf:"bytes,340,opt,name=bans,proto3" json:"bans,omitempty"`
@@ -1997,9 +1997,9 @@ func (x *SessionResponse) GetAttached() *Attached {
 	return nil
 }
 
-func (x *SessionResponse) GetJobs() []*JobContext {
+func (x *SessionResponse) GetJobContexts() []*JobContext {
 	if x != nil {
-		return x.Jobs
+		return x.JobContexts
 	}
 	return nil
 }
@@ -2025,9 +2025,9 @@ func (x *SessionResponse) GetRevokes() []*Revoke {
 	return nil
 }
 
-func (x *SessionResponse) GetHeartbeat() uint64 {
+func (x *SessionResponse) GetAckedHeartbeat() uint64 {
 	if x != nil {
-		return x.Heartbeat
+		return x.AckedHeartbeat
 	}
 	return 0
 }
@@ -2039,9 +2039,9 @@ func (x *SessionResponse) GetDrain() bool {
 	return false
 }
 
-func (x *SessionResponse) GetDrainWithin() *durationpb.Duration {
+func (x *SessionResponse) GetDrainTimeout() *durationpb.Duration {
 	if x != nil {
-		return x.DrainWithin
+		return x.DrainTimeout
 	}
 	return nil
 }
@@ -2067,9 +2067,9 @@ func (x *SessionResponse) GetWarning() string {
 	return ""
 }
 
-func (x *SessionResponse) GetPermits() []*Permits {
+func (x *SessionResponse) GetGrantedPermits() []*RatePermits {
 	if x != nil {
-		return x.Permits
+		return x.GrantedPermits
 	}
 	return nil
 }
@@ -2088,16 +2088,16 @@ func (x *SessionResponse) GetStoreProbe() string {
 	return ""
 }
 
-func (x *SessionResponse) GetMigrate() []uint64 {
+func (x *SessionResponse) GetJobsToMigrate() []uint64 {
 	if x != nil {
-		return x.Migrate
+		return x.JobsToMigrate
 	}
 	return nil
 }
 
-func (x *SessionResponse) GetDropHeld() []string {
+func (x *SessionResponse) GetLocalOutputsToDrop() []string {
 	if x != nil {
-		return x.DropHeld
+		return x.LocalOutputsToDrop
 	}
 	return nil
 }
@@ -2109,9 +2109,9 @@ func (x *SessionResponse) GetPartnerJobs() []uint64 {
 	return nil
 }
 
-func (x *SessionResponse) GetRepair() []string {
+func (x *SessionResponse) GetObjectsToRepair() []string {
 	if x != nil {
-		return x.Repair
+		return x.ObjectsToRepair
 	}
 	return nil
 }
@@ -2174,30 +2174,30 @@ type Attached struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The leader's term.
 	Term uint64 `protobuf:"varint,1,opt,name=term,proto3" json:"term,omitempty"`
-	// The lease duration, counted from the grant or from the last heartbeat's arrival.
-	Lease *durationpb.Duration `protobuf:"bytes,2,opt,name=lease,proto3" json:"lease,omitempty"`
-	// The heartbeat interval.
-	Heartbeat *durationpb.Duration `protobuf:"bytes,3,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
+	// It counts from the grant or from the last heartbeat's arrival.
+	LeaseDuration *durationpb.Duration `protobuf:"bytes,2,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
+	// The time between the worker's heartbeats.
+	HeartbeatInterval *durationpb.Duration `protobuf:"bytes,3,opt,name=heartbeat_interval,json=heartbeatInterval,proto3" json:"heartbeat_interval,omitempty"`
 	// The leases of the inventory that continue.
-	Keep []*Fence `protobuf:"bytes,4,rep,name=keep,proto3" json:"keep,omitempty"`
+	LeasesToKeep []*Fence `protobuf:"bytes,4,rep,name=leases_to_keep,json=leasesToKeep,proto3" json:"leases_to_keep,omitempty"`
 	// The leases of the inventory that must stop.
-	Drop []*Fence `protobuf:"bytes,5,rep,name=drop,proto3" json:"drop,omitempty"`
+	LeasesToDrop []*Fence `protobuf:"bytes,5,rep,name=leases_to_drop,json=leasesToDrop,proto3" json:"leases_to_drop,omitempty"`
 	// The version of the coordinator's binary.
 	Version string `protobuf:"bytes,6,opt,name=version,proto3" json:"version,omitempty"`
 	// The coordinator's protocol version.
-	Protocol uint32 `protobuf:"varint,7,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	ProtocolVersion uint32 `protobuf:"varint,7,opt,name=protocol_version,json=protocolVersion,proto3" json:"protocol_version,omitempty"`
 	// The store's address, as the coordinator opens it. A worker that finds store_probe there uses
 	// the store directly. Other workers use StoreService.
-	Store string `protobuf:"bytes,8,opt,name=store,proto3" json:"store,omitempty"`
+	StoreAddress string `protobuf:"bytes,8,opt,name=store_address,json=storeAddress,proto3" json:"store_address,omitempty"`
 	// The name of an object for testing access to the store. Its content is its name. Empty while
 	// the store hasn't accepted it.
 	StoreProbe string `protobuf:"bytes,9,opt,name=store_probe,json=storeProbe,proto3" json:"store_probe,omitempty"`
 	// Workers must use StoreService. A worker that can read the probe says so in a new
 	// attach, and is refused.
-	StorePrivate bool `protobuf:"varint,10,opt,name=store_private,json=storePrivate,proto3" json:"store_private,omitempty"`
+	IsStorePrivate bool `protobuf:"varint,10,opt,name=is_store_private,json=isStorePrivate,proto3" json:"is_store_private,omitempty"`
 	// The name of the leader's log, in 16 bytes. It identifies the store, and so the cluster. Terms
 	// are comparable only within one log.
-	Log           []byte `protobuf:"bytes,11,opt,name=log,proto3" json:"log,omitempty"`
+	LogName       []byte `protobuf:"bytes,11,opt,name=log_name,json=logName,proto3" json:"log_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2239,30 +2239,30 @@ func (x *Attached) GetTerm() uint64 {
 	return 0
 }
 
-func (x *Attached) GetLease() *durationpb.Duration {
+func (x *Attached) GetLeaseDuration() *durationpb.Duration {
 	if x != nil {
-		return x.Lease
+		return x.LeaseDuration
 	}
 	return nil
 }
 
-func (x *Attached) GetHeartbeat() *durationpb.Duration {
+func (x *Attached) GetHeartbeatInterval() *durationpb.Duration {
 	if x != nil {
-		return x.Heartbeat
+		return x.HeartbeatInterval
 	}
 	return nil
 }
 
-func (x *Attached) GetKeep() []*Fence {
+func (x *Attached) GetLeasesToKeep() []*Fence {
 	if x != nil {
-		return x.Keep
+		return x.LeasesToKeep
 	}
 	return nil
 }
 
-func (x *Attached) GetDrop() []*Fence {
+func (x *Attached) GetLeasesToDrop() []*Fence {
 	if x != nil {
-		return x.Drop
+		return x.LeasesToDrop
 	}
 	return nil
 }
@@ -2274,16 +2274,16 @@ func (x *Attached) GetVersion() string {
 	return ""
 }
 
-func (x *Attached) GetProtocol() uint32 {
+func (x *Attached) GetProtocolVersion() uint32 {
 	if x != nil {
-		return x.Protocol
+		return x.ProtocolVersion
 	}
 	return 0
 }
 
-func (x *Attached) GetStore() string {
+func (x *Attached) GetStoreAddress() string {
 	if x != nil {
-		return x.Store
+		return x.StoreAddress
 	}
 	return ""
 }
@@ -2295,16 +2295,16 @@ func (x *Attached) GetStoreProbe() string {
 	return ""
 }
 
-func (x *Attached) GetStorePrivate() bool {
+func (x *Attached) GetIsStorePrivate() bool {
 	if x != nil {
-		return x.StorePrivate
+		return x.IsStorePrivate
 	}
 	return false
 }
 
-func (x *Attached) GetLog() []byte {
+func (x *Attached) GetLogName() []byte {
 	if x != nil {
-		return x.Log
+		return x.LogName
 	}
 	return nil
 }
@@ -2315,7 +2315,7 @@ func (x *Attached) GetLog() []byte {
 // coordinator sends a context before a grant only if the worker doesn't keep it.
 type JobContext struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The SHA-256, in hex, of all other fields except `trace`. Leases refer to the
+	// The SHA-256, in hex, of all other fields except `trace_parent`. Leases refer to the
 	// context by it.
 	Digest string `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
 	// The job's number.
@@ -2336,13 +2336,13 @@ type JobContext struct {
 	Uploads []*millracev1.Upload `protobuf:"bytes,8,rep,name=uploads,proto3" json:"uploads,omitempty"`
 	// How often the job was retried or restarted. A worker's state for the job is valid for only one
 	// value of this number.
-	Retry uint32 `protobuf:"varint,9,opt,name=retry,proto3" json:"retry,omitempty"`
+	RetryNumber uint32 `protobuf:"varint,9,opt,name=retry_number,json=retryNumber,proto3" json:"retry_number,omitempty"`
 	// The ID under which a stream writes its results: the ID of the first job in its chain of
 	// replacements. If empty, the job's own ID.
-	Writer string `protobuf:"bytes,10,opt,name=writer,proto3" json:"writer,omitempty"`
+	WriterId string `protobuf:"bytes,10,opt,name=writer_id,json=writerId,proto3" json:"writer_id,omitempty"`
 	// The parent span of the leases' spans, as a W3C `traceparent` header. Empty if the job isn't
 	// traced, and after a failover.
-	Trace string `protobuf:"bytes,11,opt,name=trace,proto3" json:"trace,omitempty"`
+	TraceParent string `protobuf:"bytes,11,opt,name=trace_parent,json=traceParent,proto3" json:"trace_parent,omitempty"`
 	// In the planning lease of a job that has started again: the types to use in place of
 	// the guessed ones. They come from another worker.
 	Widenings []*millracev1.Widening `protobuf:"bytes,12,rep,name=widenings,proto3" json:"widenings,omitempty"`
@@ -2350,33 +2350,33 @@ type JobContext struct {
 	// letters, and the new plan must leave out files that this list lacks.
 	FileList *FileList `protobuf:"bytes,13,opt,name=file_list,json=fileList,proto3" json:"file_list,omitempty"`
 	// In a planning lease: the plan may have a file list.
-	MayListFiles bool `protobuf:"varint,14,opt,name=may_list_files,json=mayListFiles,proto3" json:"may_list_files,omitempty"`
+	MayUseFileList bool `protobuf:"varint,14,opt,name=may_use_file_list,json=mayUseFileList,proto3" json:"may_use_file_list,omitempty"`
 	// The large fields of this context, as a JobContext. The fields of its spec replace the fields
 	// of `spec` one by one. It may have an overflow itself.
-	Overflow *Overflow `protobuf:"bytes,15,opt,name=overflow,proto3" json:"overflow,omitempty"`
+	Overflow *OverflowObject `protobuf:"bytes,15,opt,name=overflow,proto3" json:"overflow,omitempty"`
 	// The job's owner. Programs of the same user share a cache folder.
 	User string `protobuf:"bytes,16,opt,name=user,proto3" json:"user,omitempty"`
 	// In a planning lease: the groups that share the job.
 	Groups []string `protobuf:"bytes,110,rep,name=groups,proto3" json:"groups,omitempty"`
 	// What the commit does with the results of the job's earlier commits.
-	Repair Repair `protobuf:"varint,17,opt,name=repair,proto3,enum=millrace.work.v1.Repair" json:"repair,omitempty"`
-	// With `repair`: the earlier commits whose results the output should hold.
-	Commits []*Commit `protobuf:"bytes,30,rep,name=commits,proto3" json:"commits,omitempty"`
+	RepairMode RepairMode `protobuf:"varint,17,opt,name=repair_mode,json=repairMode,proto3,enum=millrace.work.v1.RepairMode" json:"repair_mode,omitempty"`
+	// With `repair_mode`: the earlier commits whose results the output should hold.
+	EarlierCommits []*Commit `protobuf:"bytes,30,rep,name=earlier_commits,json=earlierCommits,proto3" json:"earlier_commits,omitempty"`
 	// In a stage that commits: the job has dead-lettered records, so a retry may follow.
-	Retriable bool `protobuf:"varint,31,opt,name=retriable,proto3" json:"retriable,omitempty"`
+	IsRetriable bool `protobuf:"varint,31,opt,name=is_retriable,json=isRetriable,proto3" json:"is_retriable,omitempty"`
 	// In a stage that commits: as in Job. The commit then removes a folder's `_SUCCESS`.
-	Incomplete bool `protobuf:"varint,700,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
+	IsIncomplete bool `protobuf:"varint,700,opt,name=is_incomplete,json=isIncomplete,proto3" json:"is_incomplete,omitempty"`
 	// In a stage that commits to a bookmark: what the job leaves out; absent if that is nothing.
-	LeftOut *LeftOut `protobuf:"bytes,171,opt,name=left_out,json=leftOut,proto3" json:"left_out,omitempty"`
+	OmittedRecords *OmittedRecords `protobuf:"bytes,171,opt,name=omitted_records,json=omittedRecords,proto3" json:"omitted_records,omitempty"`
 	// In a stage that commits, after a retry: when the job was submitted. Newer files are another job's.
 	SubmittedUnixNanos int64 `protobuf:"varint,32,opt,name=submitted_unix_nanos,json=submittedUnixNanos,proto3" json:"submitted_unix_nanos,omitempty"`
 	// For planning after a retry has changed the job: the limits of the job, and then of each of its stages, that
 	// shaped the finished batches.
 	PlannedStepLimits []*millracev1.StepLimits `protobuf:"bytes,210,rep,name=planned_step_limits,json=plannedStepLimits,proto3" json:"planned_step_limits,omitempty"`
 	// In a planning lease: as in ClientOptions.
-	PlainFunctions bool `protobuf:"varint,340,opt,name=plain_functions,json=plainFunctions,proto3" json:"plain_functions,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	NoAsyncFunctions bool `protobuf:"varint,340,opt,name=no_async_functions,json=noAsyncFunctions,proto3" json:"no_async_functions,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *JobContext) Reset() {
@@ -2465,23 +2465,23 @@ func (x *JobContext) GetUploads() []*millracev1.Upload {
 	return nil
 }
 
-func (x *JobContext) GetRetry() uint32 {
+func (x *JobContext) GetRetryNumber() uint32 {
 	if x != nil {
-		return x.Retry
+		return x.RetryNumber
 	}
 	return 0
 }
 
-func (x *JobContext) GetWriter() string {
+func (x *JobContext) GetWriterId() string {
 	if x != nil {
-		return x.Writer
+		return x.WriterId
 	}
 	return ""
 }
 
-func (x *JobContext) GetTrace() string {
+func (x *JobContext) GetTraceParent() string {
 	if x != nil {
-		return x.Trace
+		return x.TraceParent
 	}
 	return ""
 }
@@ -2500,14 +2500,14 @@ func (x *JobContext) GetFileList() *FileList {
 	return nil
 }
 
-func (x *JobContext) GetMayListFiles() bool {
+func (x *JobContext) GetMayUseFileList() bool {
 	if x != nil {
-		return x.MayListFiles
+		return x.MayUseFileList
 	}
 	return false
 }
 
-func (x *JobContext) GetOverflow() *Overflow {
+func (x *JobContext) GetOverflow() *OverflowObject {
 	if x != nil {
 		return x.Overflow
 	}
@@ -2528,37 +2528,37 @@ func (x *JobContext) GetGroups() []string {
 	return nil
 }
 
-func (x *JobContext) GetRepair() Repair {
+func (x *JobContext) GetRepairMode() RepairMode {
 	if x != nil {
-		return x.Repair
+		return x.RepairMode
 	}
-	return Repair_REPAIR_UNSPECIFIED
+	return RepairMode_REPAIR_MODE_UNSPECIFIED
 }
 
-func (x *JobContext) GetCommits() []*Commit {
+func (x *JobContext) GetEarlierCommits() []*Commit {
 	if x != nil {
-		return x.Commits
+		return x.EarlierCommits
 	}
 	return nil
 }
 
-func (x *JobContext) GetRetriable() bool {
+func (x *JobContext) GetIsRetriable() bool {
 	if x != nil {
-		return x.Retriable
+		return x.IsRetriable
 	}
 	return false
 }
 
-func (x *JobContext) GetIncomplete() bool {
+func (x *JobContext) GetIsIncomplete() bool {
 	if x != nil {
-		return x.Incomplete
+		return x.IsIncomplete
 	}
 	return false
 }
 
-func (x *JobContext) GetLeftOut() *LeftOut {
+func (x *JobContext) GetOmittedRecords() *OmittedRecords {
 	if x != nil {
-		return x.LeftOut
+		return x.OmittedRecords
 	}
 	return nil
 }
@@ -2577,9 +2577,9 @@ func (x *JobContext) GetPlannedStepLimits() []*millracev1.StepLimits {
 	return nil
 }
 
-func (x *JobContext) GetPlainFunctions() bool {
+func (x *JobContext) GetNoAsyncFunctions() bool {
 	if x != nil {
-		return x.PlainFunctions
+		return x.NoAsyncFunctions
 	}
 	return false
 }
@@ -2587,10 +2587,10 @@ func (x *JobContext) GetPlainFunctions() bool {
 // Commit is a commit that a job has completed.
 type Commit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The `retry` of its context.
-	Retry uint32 `protobuf:"varint,1,opt,name=retry,proto3" json:"retry,omitempty"`
+	// The `retry_number` of its context.
+	RetryNumber uint32 `protobuf:"varint,1,opt,name=retry_number,json=retryNumber,proto3" json:"retry_number,omitempty"`
 	// The number of its output files.
-	Files int64 `protobuf:"varint,2,opt,name=files,proto3" json:"files,omitempty"`
+	FileCount int64 `protobuf:"varint,2,opt,name=file_count,json=fileCount,proto3" json:"file_count,omitempty"`
 	// The `job_id` of its context, if that was another. Each retry of an incremental run has its own.
 	JobId         string `protobuf:"bytes,3,opt,name=job_id,json=jobId,proto3" json:"job_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2627,16 +2627,16 @@ func (*Commit) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
-func (x *Commit) GetRetry() uint32 {
+func (x *Commit) GetRetryNumber() uint32 {
 	if x != nil {
-		return x.Retry
+		return x.RetryNumber
 	}
 	return 0
 }
 
-func (x *Commit) GetFiles() int64 {
+func (x *Commit) GetFileCount() int64 {
 	if x != nil {
-		return x.Files
+		return x.FileCount
 	}
 	return 0
 }
@@ -2648,9 +2648,9 @@ func (x *Commit) GetJobId() string {
 	return ""
 }
 
-// Overflow names a store object that holds an encoded message. The fields that are set in the
+// OverflowObject names a store object that holds an encoded message. The fields that are set in the
 // object replace the fields of the message that names it.
-type Overflow struct {
+type OverflowObject struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The object's name.
 	Object string `protobuf:"bytes,1,opt,name=object,proto3" json:"object,omitempty"`
@@ -2662,20 +2662,20 @@ type Overflow struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Overflow) Reset() {
-	*x = Overflow{}
+func (x *OverflowObject) Reset() {
+	*x = OverflowObject{}
 	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Overflow) String() string {
+func (x *OverflowObject) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Overflow) ProtoMessage() {}
+func (*OverflowObject) ProtoMessage() {}
 
-func (x *Overflow) ProtoReflect() protoreflect.Message {
+func (x *OverflowObject) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2687,26 +2687,26 @@ func (x *Overflow) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Overflow.ProtoReflect.Descriptor instead.
-func (*Overflow) Descriptor() ([]byte, []int) {
+// Deprecated: Use OverflowObject.ProtoReflect.Descriptor instead.
+func (*OverflowObject) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
-func (x *Overflow) GetObject() string {
+func (x *OverflowObject) GetObject() string {
 	if x != nil {
 		return x.Object
 	}
 	return ""
 }
 
-func (x *Overflow) GetObjectBytes() int64 {
+func (x *OverflowObject) GetObjectBytes() int64 {
 	if x != nil {
 		return x.ObjectBytes
 	}
 	return 0
 }
 
-func (x *Overflow) GetSha256() []byte {
+func (x *OverflowObject) GetSha256() []byte {
 	if x != nil {
 		return x.Sha256
 	}
@@ -2722,8 +2722,8 @@ type Lease struct {
 	Kind millracev1.LeaseKind `protobuf:"varint,2,opt,name=kind,proto3,enum=millrace.v1.LeaseKind" json:"kind,omitempty"`
 	// The batch's range.
 	Range *millracev1.Range `protobuf:"bytes,3,opt,name=range,proto3" json:"range,omitempty"`
-	// The context's digest.
-	Context string `protobuf:"bytes,4,opt,name=context,proto3" json:"context,omitempty"`
+	// The digest of the lease's JobContext.
+	ContextDigest string `protobuf:"bytes,4,opt,name=context_digest,json=contextDigest,proto3" json:"context_digest,omitempty"`
 	// The batch's input from the source. With JobContext.file_list, a grant has only the first and
 	// the last split, without `source`. The fragments between them are read whole.
 	Splits []*Split `protobuf:"bytes,5,rep,name=splits,proto3" json:"splits,omitempty"`
@@ -2738,47 +2738,47 @@ type Lease struct {
 	// The number of slots. The attempt may use that many threads, and the memory of those slots.
 	Slots uint32 `protobuf:"varint,10,opt,name=slots,proto3" json:"slots,omitempty"`
 	// The number of records that the job may still dead-letter.
-	MaySkip uint64 `protobuf:"varint,11,opt,name=may_skip,json=maySkip,proto3" json:"may_skip,omitempty"`
-	// The items of failed invocations don't count against may_skip.
-	MaySkipInvocations bool `protobuf:"varint,230,opt,name=may_skip_invocations,json=maySkipInvocations,proto3" json:"may_skip_invocations,omitempty"`
+	DeadLetterBudget uint64 `protobuf:"varint,11,opt,name=dead_letter_budget,json=deadLetterBudget,proto3" json:"dead_letter_budget,omitempty"`
+	// The items of failed invocations don't count against dead_letter_budget.
+	ExemptsFailedInvocations bool `protobuf:"varint,230,opt,name=exempts_failed_invocations,json=exemptsFailedInvocations,proto3" json:"exempts_failed_invocations,omitempty"`
 	// For the kinds BISECT and DEAD_LETTER: the failure of the last attempt that failed on the batch's
 	// data.
 	Failure *millracev1.Failure `protobuf:"bytes,12,opt,name=failure,proto3" json:"failure,omitempty"`
 	// With `failure`: the number of such attempts.
-	Failed uint32 `protobuf:"varint,13,opt,name=failed,proto3" json:"failed,omitempty"`
+	FailureCount uint32 `protobuf:"varint,13,opt,name=failure_count,json=failureCount,proto3" json:"failure_count,omitempty"`
 	// With `failure`: the number of the attempt that reported it.
 	FailedAttempt uint32 `protobuf:"varint,14,opt,name=failed_attempt,json=failedAttempt,proto3" json:"failed_attempt,omitempty"`
 	// The job can restart with wider types. A value that needs a wider type is then not a bad record:
 	// the attempt reads to the end of its batch, and fails with Failure.widenings.
 	MayRestart bool `protobuf:"varint,15,opt,name=may_restart,json=mayRestart,proto3" json:"may_restart,omitempty"`
-	// The outputs of each Read that names a table, in the order of StagePlan.reads.
-	Tables []*Outputs `protobuf:"bytes,16,rep,name=tables,proto3" json:"tables,omitempty"`
+	// The outputs of each StageRead that names a table, in the order of StagePlan.reads.
+	TableOutputs []*OutputList `protobuf:"bytes,16,rep,name=table_outputs,json=tableOutputs,proto3" json:"table_outputs,omitempty"`
 	// For planning and replanning: the slots of the workers that may run the job now.
 	FleetSlots uint32 `protobuf:"varint,17,opt,name=fleet_slots,json=fleetSlots,proto3" json:"fleet_slots,omitempty"`
-	// `inputs`, `tables` and `overflow` are left out. They are the same as in the job's previous
+	// `inputs`, `table_outputs` and `overflow` are left out. They are the same as in the job's previous
 	// grant in this session.
-	SameInputs bool `protobuf:"varint,18,opt,name=same_inputs,json=sameInputs,proto3" json:"same_inputs,omitempty"`
-	// `inputs` and `tables` of a large lease, as a Lease.
-	Overflow *Overflow `protobuf:"bytes,19,opt,name=overflow,proto3" json:"overflow,omitempty"`
+	ReusesInputs bool `protobuf:"varint,18,opt,name=reuses_inputs,json=reusesInputs,proto3" json:"reuses_inputs,omitempty"`
+	// `inputs` and `table_outputs` of a large lease, as a Lease.
+	Overflow *OverflowObject `protobuf:"bytes,19,opt,name=overflow,proto3" json:"overflow,omitempty"`
 	// A batch of calls starts no call after this time, counted from its first. No limit when absent.
-	CallFor *durationpb.Duration `protobuf:"bytes,20,opt,name=call_for,json=callFor,proto3" json:"call_for,omitempty"`
+	CallStartWindow *durationpb.Duration `protobuf:"bytes,20,opt,name=call_start_window,json=callStartWindow,proto3" json:"call_start_window,omitempty"`
 	// For STAGE_INPUT_RECORDS: the position of the first record of `inputs`.
 	InputsFrom int64 `protobuf:"varint,21,opt,name=inputs_from,json=inputsFrom,proto3" json:"inputs_from,omitempty"`
-	// The lease takes no slot and no credit, and starts at once: see Calls.shared.
-	SlotSharer bool `protobuf:"varint,22,opt,name=slot_sharer,json=slotSharer,proto3" json:"slot_sharer,omitempty"`
+	// The lease takes no slot and no credit, and starts at once: see CallTraits.shared.
+	SharesSlot bool `protobuf:"varint,22,opt,name=shares_slot,json=sharesSlot,proto3" json:"shares_slot,omitempty"`
 	// The batch is one record whose calls have used up their retries. It gets one more call.
-	LastCall bool `protobuf:"varint,23,opt,name=last_call,json=lastCall,proto3" json:"last_call,omitempty"`
+	IsLastCall bool `protobuf:"varint,23,opt,name=is_last_call,json=isLastCall,proto3" json:"is_last_call,omitempty"`
 	// The GPUs of the lease's processes: bit n stands for the worker's GPU n.
-	Gpus uint64 `protobuf:"varint,30,opt,name=gpus,proto3" json:"gpus,omitempty"`
+	GpuMask uint64 `protobuf:"varint,30,opt,name=gpu_mask,json=gpuMask,proto3" json:"gpu_mask,omitempty"`
 	// The batch may return the records behind a slow call: see Progress.returned_from.
 	MayReturnRecords bool `protobuf:"varint,240,opt,name=may_return_records,json=mayReturnRecords,proto3" json:"may_return_records,omitempty"`
-	// The batch may stop instead of pausing before a retry: see Stop.postponed.
-	MayPostpone bool `protobuf:"varint,241,opt,name=may_postpone,json=mayPostpone,proto3" json:"may_postpone,omitempty"`
+	// The batch may stop instead of pausing before a retry: see EarlyStop.postponed_retry.
+	MayPostponeRetry bool `protobuf:"varint,241,opt,name=may_postpone_retry,json=mayPostponeRetry,proto3" json:"may_postpone_retry,omitempty"`
 	// A failed invocation gets another try on another host. So it is not skipped, unless an invocation of this batch
 	// has succeeded.
-	TriesElsewhere bool `protobuf:"varint,320,opt,name=tries_elsewhere,json=triesElsewhere,proto3" json:"tries_elsewhere,omitempty"`
+	RetriesOnOtherHost bool `protobuf:"varint,320,opt,name=retries_on_other_host,json=retriesOnOtherHost,proto3" json:"retries_on_other_host,omitempty"`
 	// The batch is one record, and its first call is the retry with this number; otherwise 0.
-	FirstRetry uint32 `protobuf:"varint,242,opt,name=first_retry,json=firstRetry,proto3" json:"first_retry,omitempty"`
+	FirstRetryNumber uint32 `protobuf:"varint,242,opt,name=first_retry_number,json=firstRetryNumber,proto3" json:"first_retry_number,omitempty"`
 	// The worker may keep the output on its disk, provided that it writes a second copy to this
 	// partner. Without a partner, the output goes to the store.
 	Partner *ShuffleServer `protobuf:"bytes,332,opt,name=partner,proto3" json:"partner,omitempty"`
@@ -2839,9 +2839,9 @@ func (x *Lease) GetRange() *millracev1.Range {
 	return nil
 }
 
-func (x *Lease) GetContext() string {
+func (x *Lease) GetContextDigest() string {
 	if x != nil {
-		return x.Context
+		return x.ContextDigest
 	}
 	return ""
 }
@@ -2888,16 +2888,16 @@ func (x *Lease) GetSlots() uint32 {
 	return 0
 }
 
-func (x *Lease) GetMaySkip() uint64 {
+func (x *Lease) GetDeadLetterBudget() uint64 {
 	if x != nil {
-		return x.MaySkip
+		return x.DeadLetterBudget
 	}
 	return 0
 }
 
-func (x *Lease) GetMaySkipInvocations() bool {
+func (x *Lease) GetExemptsFailedInvocations() bool {
 	if x != nil {
-		return x.MaySkipInvocations
+		return x.ExemptsFailedInvocations
 	}
 	return false
 }
@@ -2909,9 +2909,9 @@ func (x *Lease) GetFailure() *millracev1.Failure {
 	return nil
 }
 
-func (x *Lease) GetFailed() uint32 {
+func (x *Lease) GetFailureCount() uint32 {
 	if x != nil {
-		return x.Failed
+		return x.FailureCount
 	}
 	return 0
 }
@@ -2930,9 +2930,9 @@ func (x *Lease) GetMayRestart() bool {
 	return false
 }
 
-func (x *Lease) GetTables() []*Outputs {
+func (x *Lease) GetTableOutputs() []*OutputList {
 	if x != nil {
-		return x.Tables
+		return x.TableOutputs
 	}
 	return nil
 }
@@ -2944,23 +2944,23 @@ func (x *Lease) GetFleetSlots() uint32 {
 	return 0
 }
 
-func (x *Lease) GetSameInputs() bool {
+func (x *Lease) GetReusesInputs() bool {
 	if x != nil {
-		return x.SameInputs
+		return x.ReusesInputs
 	}
 	return false
 }
 
-func (x *Lease) GetOverflow() *Overflow {
+func (x *Lease) GetOverflow() *OverflowObject {
 	if x != nil {
 		return x.Overflow
 	}
 	return nil
 }
 
-func (x *Lease) GetCallFor() *durationpb.Duration {
+func (x *Lease) GetCallStartWindow() *durationpb.Duration {
 	if x != nil {
-		return x.CallFor
+		return x.CallStartWindow
 	}
 	return nil
 }
@@ -2972,23 +2972,23 @@ func (x *Lease) GetInputsFrom() int64 {
 	return 0
 }
 
-func (x *Lease) GetSlotSharer() bool {
+func (x *Lease) GetSharesSlot() bool {
 	if x != nil {
-		return x.SlotSharer
+		return x.SharesSlot
 	}
 	return false
 }
 
-func (x *Lease) GetLastCall() bool {
+func (x *Lease) GetIsLastCall() bool {
 	if x != nil {
-		return x.LastCall
+		return x.IsLastCall
 	}
 	return false
 }
 
-func (x *Lease) GetGpus() uint64 {
+func (x *Lease) GetGpuMask() uint64 {
 	if x != nil {
-		return x.Gpus
+		return x.GpuMask
 	}
 	return 0
 }
@@ -3000,23 +3000,23 @@ func (x *Lease) GetMayReturnRecords() bool {
 	return false
 }
 
-func (x *Lease) GetMayPostpone() bool {
+func (x *Lease) GetMayPostponeRetry() bool {
 	if x != nil {
-		return x.MayPostpone
+		return x.MayPostponeRetry
 	}
 	return false
 }
 
-func (x *Lease) GetTriesElsewhere() bool {
+func (x *Lease) GetRetriesOnOtherHost() bool {
 	if x != nil {
-		return x.TriesElsewhere
+		return x.RetriesOnOtherHost
 	}
 	return false
 }
 
-func (x *Lease) GetFirstRetry() uint32 {
+func (x *Lease) GetFirstRetryNumber() uint32 {
 	if x != nil {
-		return x.FirstRetry
+		return x.FirstRetryNumber
 	}
 	return 0
 }
@@ -3035,8 +3035,8 @@ func (x *Lease) GetHasSuccessfulCall() bool {
 	return false
 }
 
-// Outputs is a list of outputs, in source order.
-type Outputs struct {
+// OutputList is a list of outputs, in source order.
+type OutputList struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The outputs.
 	Outputs       []*Output `protobuf:"bytes,1,rep,name=outputs,proto3" json:"outputs,omitempty"`
@@ -3044,20 +3044,20 @@ type Outputs struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Outputs) Reset() {
-	*x = Outputs{}
+func (x *OutputList) Reset() {
+	*x = OutputList{}
 	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Outputs) String() string {
+func (x *OutputList) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Outputs) ProtoMessage() {}
+func (*OutputList) ProtoMessage() {}
 
-func (x *Outputs) ProtoReflect() protoreflect.Message {
+func (x *OutputList) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3069,12 +3069,12 @@ func (x *Outputs) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Outputs.ProtoReflect.Descriptor instead.
-func (*Outputs) Descriptor() ([]byte, []int) {
+// Deprecated: Use OutputList.ProtoReflect.Descriptor instead.
+func (*OutputList) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{23}
 }
 
-func (x *Outputs) GetOutputs() []*Output {
+func (x *OutputList) GetOutputs() []*Output {
 	if x != nil {
 		return x.Outputs
 	}
@@ -3161,7 +3161,7 @@ type OutcomeAck struct {
 	Fence *Fence `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
 	// Why the outcome was refused; empty if it was accepted. The worker can delete the output of a
 	// refused outcome.
-	Refused       string `protobuf:"bytes,2,opt,name=refused,proto3" json:"refused,omitempty"`
+	RefusalReason string `protobuf:"bytes,2,opt,name=refusal_reason,json=refusalReason,proto3" json:"refusal_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3203,9 +3203,9 @@ func (x *OutcomeAck) GetFence() *Fence {
 	return nil
 }
 
-func (x *OutcomeAck) GetRefused() string {
+func (x *OutcomeAck) GetRefusalReason() string {
 	if x != nil {
-		return x.Refused
+		return x.RefusalReason
 	}
 	return ""
 }
@@ -3216,7 +3216,7 @@ type Revoke struct {
 	// The lease.
 	Fence *Fence `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
 	// Revoke the lease only if it hasn't started. The worker answers with an outcome.
-	IfWaiting bool `protobuf:"varint,2,opt,name=if_waiting,json=ifWaiting,proto3" json:"if_waiting,omitempty"`
+	OnlyIfQueued bool `protobuf:"varint,2,opt,name=only_if_queued,json=onlyIfQueued,proto3" json:"only_if_queued,omitempty"`
 	// The reason for the revocation.
 	Reason        string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3260,9 +3260,9 @@ func (x *Revoke) GetFence() *Fence {
 	return nil
 }
 
-func (x *Revoke) GetIfWaiting() bool {
+func (x *Revoke) GetOnlyIfQueued() bool {
 	if x != nil {
-		return x.IfWaiting
+		return x.OnlyIfQueued
 	}
 	return false
 }
@@ -3274,38 +3274,38 @@ func (x *Revoke) GetReason() string {
 	return ""
 }
 
-// LeftOut describes the records that an incremental job has dead-lettered.
-type LeftOut struct {
+// OmittedRecords describes the records that an incremental job has dead-lettered.
+type OmittedRecords struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The start and the end of each range of items that have failed; see BookmarkDraft.has_items. If it is empty,
 	// only a retry of the job can add the records.
-	FailedItems []int64 `protobuf:"varint,1,rep,packed,name=failed_items,json=failedItems,proto3" json:"failed_items,omitempty"`
+	FailedItemBounds []int64 `protobuf:"varint,1,rep,packed,name=failed_item_bounds,json=failedItemBounds,proto3" json:"failed_item_bounds,omitempty"`
 	// All records are rows of totals, which the next run computes again.
 	OnlyTotals bool `protobuf:"varint,2,opt,name=only_totals,json=onlyTotals,proto3" json:"only_totals,omitempty"`
 	// The job's limit on bad records allows them.
-	Allowed bool `protobuf:"varint,3,opt,name=allowed,proto3" json:"allowed,omitempty"`
+	WithinLimit bool `protobuf:"varint,3,opt,name=within_limit,json=withinLimit,proto3" json:"within_limit,omitempty"`
 	// Every item has failed.
-	Everything bool `protobuf:"varint,4,opt,name=everything,proto3" json:"everything,omitempty"`
+	AllItemsFailed bool `protobuf:"varint,4,opt,name=all_items_failed,json=allItemsFailed,proto3" json:"all_items_failed,omitempty"`
 	// Apart from the failed items, there are records that no retry can add, such as unreadable ones.
-	Unretriable   bool `protobuf:"varint,5,opt,name=unretriable,proto3" json:"unretriable,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	HasUnretriable bool `protobuf:"varint,5,opt,name=has_unretriable,json=hasUnretriable,proto3" json:"has_unretriable,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
-func (x *LeftOut) Reset() {
-	*x = LeftOut{}
+func (x *OmittedRecords) Reset() {
+	*x = OmittedRecords{}
 	mi := &file_millrace_work_v1_session_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *LeftOut) String() string {
+func (x *OmittedRecords) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*LeftOut) ProtoMessage() {}
+func (*OmittedRecords) ProtoMessage() {}
 
-func (x *LeftOut) ProtoReflect() protoreflect.Message {
+func (x *OmittedRecords) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_work_v1_session_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3317,42 +3317,42 @@ func (x *LeftOut) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use LeftOut.ProtoReflect.Descriptor instead.
-func (*LeftOut) Descriptor() ([]byte, []int) {
+// Deprecated: Use OmittedRecords.ProtoReflect.Descriptor instead.
+func (*OmittedRecords) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{27}
 }
 
-func (x *LeftOut) GetFailedItems() []int64 {
+func (x *OmittedRecords) GetFailedItemBounds() []int64 {
 	if x != nil {
-		return x.FailedItems
+		return x.FailedItemBounds
 	}
 	return nil
 }
 
-func (x *LeftOut) GetOnlyTotals() bool {
+func (x *OmittedRecords) GetOnlyTotals() bool {
 	if x != nil {
 		return x.OnlyTotals
 	}
 	return false
 }
 
-func (x *LeftOut) GetAllowed() bool {
+func (x *OmittedRecords) GetWithinLimit() bool {
 	if x != nil {
-		return x.Allowed
+		return x.WithinLimit
 	}
 	return false
 }
 
-func (x *LeftOut) GetEverything() bool {
+func (x *OmittedRecords) GetAllItemsFailed() bool {
 	if x != nil {
-		return x.Everything
+		return x.AllItemsFailed
 	}
 	return false
 }
 
-func (x *LeftOut) GetUnretriable() bool {
+func (x *OmittedRecords) GetHasUnretriable() bool {
 	if x != nil {
-		return x.Unretriable
+		return x.HasUnretriable
 	}
 	return false
 }
@@ -3361,28 +3361,28 @@ var File_millrace_work_v1_session_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\n" +
-	"\x1emillrace/work/v1/session.proto\x12\x10millrace.work.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\"\xa7\x03\n" +
+	"\x1emillrace/work/v1/session.proto\x12\x10millrace.work.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\"\xda\x03\n" +
 	"\x0eSessionRequest\x120\n" +
 	"\x06attach\x18\x01 \x01(\v2\x18.millrace.work.v1.AttachR\x06attach\x120\n" +
 	"\x06credit\x18\x02 \x01(\v2\x18.millrace.work.v1.CreditR\x06credit\x125\n" +
 	"\boutcomes\x18\x03 \x03(\v2\x19.millrace.work.v1.OutcomeR\boutcomes\x129\n" +
-	"\theartbeat\x18\x04 \x01(\v2\x1b.millrace.work.v1.HeartbeatR\theartbeat\x12\x14\n" +
-	"\x05drain\x18\x05 \x01(\bR\x05drain\x12\x14\n" +
-	"\x05piece\x18\x06 \x01(\fR\x05piece\x12\x1d\n" +
-	"\n" +
-	"last_piece\x18\a \x01(\bR\tlastPiece\x123\n" +
-	"\apermits\x18\b \x03(\v2\x19.millrace.work.v1.PermitsR\apermits\x12\x1b\n" +
-	"\bmigrated\x18\xca\x02 \x03(\x04R\bmigrated\x12\"\n" +
-	"\fflushed_logs\x18\xcb\x02 \x03(\x04R\vflushedLogs\"F\n" +
-	"\aPermits\x12\x10\n" +
+	"\theartbeat\x18\x04 \x01(\v2\x1b.millrace.work.v1.HeartbeatR\theartbeat\x12\x1f\n" +
+	"\vis_draining\x18\x05 \x01(\bR\n" +
+	"isDraining\x12\x14\n" +
+	"\x05chunk\x18\x06 \x01(\fR\x05chunk\x12\"\n" +
+	"\ris_last_chunk\x18\a \x01(\bR\visLastChunk\x12F\n" +
+	"\x0fpermit_requests\x18\b \x03(\v2\x1d.millrace.work.v1.RatePermitsR\x0epermitRequests\x12$\n" +
+	"\rmigrated_jobs\x18\xca\x02 \x03(\x04R\fmigratedJobs\x12)\n" +
+	"\x10log_flushed_jobs\x18\xcb\x02 \x03(\x04R\x0elogFlushedJobs\"J\n" +
+	"\vRatePermits\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05calls\x18\x02 \x01(\rR\x05calls\x12\x13\n" +
-	"\x04step\x18\xd2\x01 \x01(\rR\x04step\"\xde\x06\n" +
+	"\x04step\x18\xd2\x01 \x01(\rR\x04step\"\x84\a\n" +
 	"\x06Attach\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12 \n" +
-	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12\x1a\n" +
-	"\bprotocol\x18\x04 \x01(\rR\bprotocol\x12\x18\n" +
+	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12)\n" +
+	"\x10protocol_version\x18\x04 \x01(\rR\x0fprotocolVersion\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\tR\aversion\x12\x14\n" +
 	"\x05slots\x18\x06 \x01(\rR\x05slots\x12!\n" +
 	"\fmemory_bytes\x18\a \x01(\x03R\vmemoryBytes\x12<\n" +
@@ -3397,46 +3397,44 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x06leases\x18\f \x03(\v2\x1b.millrace.work.v1.HeldLeaseR\x06leases\x125\n" +
 	"\boutcomes\x18\r \x03(\v2\x19.millrace.work.v1.OutcomeR\boutcomes\x12\x12\n" +
 	"\x04jobs\x18\x0e \x03(\x04R\x04jobs\x12.\n" +
-	"\x13reads_private_store\x18\x0f \x01(\bR\x11readsPrivateStore\x12\x1e\n" +
+	"\x13reads_private_store\x18\x0f \x01(\bR\x11readsPrivateStore\x12#\n" +
+	"\rsupervisor_id\x18\x10 \x01(\x06R\fsupervisorId\x126\n" +
 	"\n" +
-	"supervisor\x18\x10 \x01(\x06R\n" +
-	"supervisor\x12-\n" +
-	"\x05crash\x18\x11 \x01(\v2\x17.millrace.work.v1.CrashR\x05crash\x12\x12\n" +
+	"last_crash\x18\x11 \x01(\v2\x17.millrace.work.v1.CrashR\tlastCrash\x12\x12\n" +
 	"\x04gpus\x18\x12 \x01(\rR\x04gpus\x126\n" +
 	"\ttime_left\x18\x13 \x01(\v2\x19.google.protobuf.DurationR\btimeLeft\x12\x15\n" +
 	"\x05cores\x18\xd2\x01 \x01(\rR\x05cores\x12\x13\n" +
-	"\x04host\x18\xc0\x02 \x01(\tR\x04host\x12\"\n" +
-	"\frequired_log\x18\xc1\x02 \x01(\fR\vrequiredLog\x12*\n" +
+	"\x04host\x18\xc0\x02 \x01(\tR\x04host\x12+\n" +
+	"\x11required_log_name\x18\xc1\x02 \x01(\fR\x0frequiredLogName\x12*\n" +
 	"\x10exchange_address\x18\xca\x02 \x01(\tR\x0fexchangeAddress\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"U\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\\\n" +
 	"\x05Crash\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\rR\x05count\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x1e\n" +
-	"\n" +
-	"deliberate\x18\x03 \x01(\bR\n" +
-	"deliberate\"\x88\x01\n" +
-	"\x05Fence\x12\x10\n" +
-	"\x03log\x18\x01 \x01(\x06R\x03log\x12\x12\n" +
-	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x14\n" +
-	"\x05lease\x18\x03 \x01(\x04R\x05lease\x12%\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\x12%\n" +
+	"\x0ewas_deliberate\x18\x03 \x01(\bR\rwasDeliberate\"\x9a\x01\n" +
+	"\x05Fence\x12\x15\n" +
+	"\x06log_id\x18\x01 \x01(\x06R\x05logId\x12\x12\n" +
+	"\x04term\x18\x02 \x01(\x04R\x04term\x12!\n" +
+	"\flease_number\x18\x03 \x01(\x04R\vleaseNumber\x12%\n" +
 	"\x0erequired_facts\x18\x04 \x01(\x04R\rrequiredFacts\x12\x1c\n" +
-	"\tsignature\x18\x05 \x01(\fR\tsignature\"\x9b\x02\n" +
+	"\tsignature\x18\x05 \x01(\fR\tsignature\"\xa9\x02\n" +
 	"\tHeldLease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
 	"\x05range\x18\x03 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
-	"\x05slots\x18\x04 \x01(\rR\x05slots\x12\x18\n" +
-	"\astarted\x18\x05 \x01(\bR\astarted\x12\x1f\n" +
-	"\vslot_sharer\x18\x06 \x01(\bR\n" +
-	"slotSharer\x12\x12\n" +
-	"\x04gpus\x18\n" +
-	" \x01(\x04R\x04gpus\x12$\n" +
-	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\"Q\n" +
+	"\x05slots\x18\x04 \x01(\rR\x05slots\x12\x1f\n" +
+	"\vhas_started\x18\x05 \x01(\bR\n" +
+	"hasStarted\x12\x1f\n" +
+	"\vshares_slot\x18\x06 \x01(\bR\n" +
+	"sharesSlot\x12\x19\n" +
+	"\bgpu_mask\x18\n" +
+	" \x01(\x04R\agpuMask\x12$\n" +
+	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\"o\n" +
 	"\x06Credit\x12\x16\n" +
-	"\x06leases\x18\x01 \x01(\rR\x06leases\x12/\n" +
-	"\x05ahead\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05ahead\"\xef\x01\n" +
+	"\x06leases\x18\x01 \x01(\rR\x06leases\x12M\n" +
+	"\x15max_prefetch_duration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x13maxPrefetchDuration\"\xef\x01\n" +
 	"\tHeartbeat\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x126\n" +
 	"\bprogress\x18\x02 \x03(\v2\x1a.millrace.work.v1.ProgressR\bprogress\x12\x1d\n" +
@@ -3444,19 +3442,19 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"used_cores\x18\x03 \x01(\x02R\tusedCores\x12*\n" +
 	"\x11used_memory_bytes\x18\x04 \x01(\x03R\x0fusedMemoryBytes\x12\x1b\n" +
 	"\tdisk_full\x18\x05 \x01(\bR\bdiskFull\x12&\n" +
-	"\x0erefuses_copies\x18\xca\x02 \x01(\bR\rrefusesCopies\"\xcb\x03\n" +
+	"\x0erefuses_copies\x18\xca\x02 \x01(\bR\rrefusesCopies\"\xe9\x03\n" +
 	"\bProgress\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x03R\arecords\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12\x16\n" +
 	"\x06status\x18\x04 \x01(\tR\x06status\x12\x1f\n" +
 	"\vslow_record\x18\x05 \x01(\tR\n" +
-	"slowRecord\x12\x1d\n" +
+	"slowRecord\x12#\n" +
+	"\rfraction_done\x18\x06 \x01(\x02R\ffractionDone\x121\n" +
+	"\x06stream\x18\a \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\x12\x1d\n" +
 	"\n" +
-	"share_done\x18\x06 \x01(\x02R\tshareDone\x121\n" +
-	"\x06stream\x18\a \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\x12\x14\n" +
-	"\x05input\x18\b \x01(\tR\x05input\x12%\n" +
-	"\x04call\x18\t \x01(\v2\x11.millrace.v1.ItemR\x04call\x128\n" +
+	"input_name\x18\b \x01(\tR\tinputName\x124\n" +
+	"\fcurrent_call\x18\t \x01(\v2\x11.millrace.v1.ItemR\vcurrentCall\x128\n" +
 	"\bprograms\x18\xfa\x01 \x03(\v2\x1b.millrace.v1.RunningProgramR\bprograms\x12$\n" +
 	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\x128\n" +
 	"\tlink_wait\x18\xb6\x02 \x01(\v2\x1a.millrace.work.v1.LinkWaitR\blinkWait\"\xd7\x01\n" +
@@ -3464,7 +3462,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x04time\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x04time\x12*\n" +
 	"\x04link\x18\x02 \x01(\x0e2\x16.millrace.work.v1.LinkR\x04link\x12%\n" +
 	"\x0eshuffle_server\x18\x03 \x01(\tR\rshuffleServer\x12I\n" +
-	"\x13shuffle_server_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x11shuffleServerTime\"\x89\n" +
+	"\x13shuffle_server_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x11shuffleServerTime\"\xe3\n" +
 	"\n" +
 	"\aOutcome\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
@@ -3475,46 +3473,51 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\bcounters\x18\x06 \x01(\v2\x15.millrace.v1.CountersR\bcounters\x12.\n" +
 	"\afailure\x18\a \x01(\v2\x14.millrace.v1.FailureR\afailure\x123\n" +
 	"\aelapsed\x18\b \x01(\v2\x19.google.protobuf.DurationR\aelapsed\x12*\n" +
-	"\x04plan\x18\t \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12\x12\n" +
-	"\x04cuts\x18\n" +
-	" \x03(\x03R\x04cuts\x122\n" +
-	"\aletters\x18\v \x01(\v2\x18.millrace.work.v1.OutputR\aletters\x12\x12\n" +
-	"\x04last\x18\f \x01(\bR\x04last\x12\x1b\n" +
-	"\tdisk_full\x18\x0f \x01(\bR\bdiskFull\x12*\n" +
-	"\x04stop\x18\x10 \x01(\v2\x16.millrace.work.v1.StopR\x04stop\x123\n" +
-	"\aseeking\x18\x11 \x01(\v2\x19.google.protobuf.DurationR\aseeking\x123\n" +
-	"\aloading\x18\x12 \x01(\v2\x19.google.protobuf.DurationR\aloading\x128\n" +
+	"\x04plan\x18\t \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12!\n" +
+	"\fsplit_points\x18\n" +
+	" \x03(\x03R\vsplitPoints\x12;\n" +
+	"\fdead_letters\x18\v \x01(\v2\x18.millrace.work.v1.OutputR\vdeadLetters\x12\x17\n" +
+	"\ais_last\x18\f \x01(\bR\x06isLast\x12\x1b\n" +
+	"\tdisk_full\x18\x0f \x01(\bR\bdiskFull\x12:\n" +
+	"\n" +
+	"early_stop\x18\x10 \x01(\v2\x1b.millrace.work.v1.EarlyStopR\tearlyStop\x126\n" +
+	"\tseek_time\x18\x11 \x01(\v2\x19.google.protobuf.DurationR\bseekTime\x126\n" +
+	"\tload_time\x18\x12 \x01(\v2\x19.google.protobuf.DurationR\bloadTime\x128\n" +
 	"\n" +
 	"step_times\x18\x13 \x03(\v2\x19.google.protobuf.DurationR\tstepTimes\x126\n" +
 	"\trate_wait\x18\x14 \x01(\v2\x19.google.protobuf.DurationR\brateWait\x128\n" +
 	"\n" +
 	"retry_time\x18\x15 \x01(\v2\x19.google.protobuf.DurationR\tretryTime\x12#\n" +
-	"\rretried_error\x18\x16 \x01(\tR\fretriedError\x12\x14\n" +
-	"\x05input\x18\x17 \x01(\tR\x05input\x12'\n" +
-	"\x05calls\x18\x18 \x03(\v2\x11.millrace.v1.ItemR\x05calls\x12!\n" +
-	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\x12\x1c\n" +
-	"\trecovered\x18\x1a \x01(\rR\trecovered\x128\n" +
+	"\rretried_error\x18\x16 \x01(\tR\fretriedError\x12\x1d\n" +
+	"\n" +
+	"input_name\x18\x17 \x01(\tR\tinputName\x126\n" +
+	"\rnotable_calls\x18\x18 \x03(\v2\x11.millrace.v1.ItemR\fnotableCalls\x12!\n" +
+	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\x12+\n" +
+	"\x11recovered_records\x18\x1a \x01(\rR\x10recoveredRecords\x128\n" +
 	"\tlink_wait\x18\xb6\x02 \x01(\v2\x1a.millrace.work.v1.LinkWaitR\blinkWait\x12$\n" +
 	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\x12?\n" +
 	"\x1bunreachable_shuffle_servers\x18\xca\x02 \x03(\tR\x19unreachableShuffleServers\x12Q\n" +
-	"\x13unreachable_partner\x18\xcb\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\x12unreachablePartner\"\xcb\x01\n" +
-	"\x04Stop\x12\x0e\n" +
-	"\x02at\x18\x01 \x01(\x03R\x02at\x12.\n" +
+	"\x13unreachable_partner\x18\xcb\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\x12unreachablePartner\"\xf4\x01\n" +
+	"\tEarlyStop\x12\x1a\n" +
+	"\bposition\x18\x01 \x01(\x03R\bposition\x12.\n" +
 	"\afailure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1b\n" +
-	"\tfailed_to\x18\x03 \x01(\x03R\bfailedTo\x12%\n" +
-	"\x04call\x18\x04 \x01(\v2\x11.millrace.v1.ItemR\x04call\x12?\n" +
-	"\tpostponed\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\tpostponed\"Y\n" +
+	"\tfailed_to\x18\x03 \x01(\x03R\bfailedTo\x122\n" +
+	"\vfailed_call\x18\x04 \x01(\v2\x11.millrace.v1.ItemR\n" +
+	"failedCall\x12J\n" +
+	"\x0fpostponed_retry\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\x0epostponedRetry\"]\n" +
 	"\x0ePostponedRetry\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\rR\x06number\x12/\n" +
-	"\x05pause\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05pause\"\xb4\x03\n" +
+	"\x06number\x18\x01 \x01(\rR\x06number\x123\n" +
+	"\abackoff\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\abackoff\"\xcc\x03\n" +
 	"\x06Output\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.millrace.work.v1.OutputKindR\x04kind\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x18\n" +
-	"\arecords\x18\x03 \x01(\x03R\arecords\x12\x14\n" +
-	"\x05count\x18\x04 \x01(\x03R\x05count\x12\x16\n" +
+	"\arecords\x18\x03 \x01(\x03R\arecords\x12\x1f\n" +
+	"\vbatch_count\x18\x04 \x01(\x03R\n" +
+	"batchCount\x12\x16\n" +
 	"\x06object\x18\x05 \x01(\tR\x06object\x12!\n" +
-	"\fobject_bytes\x18\x06 \x01(\x03R\vobjectBytes\x12\x12\n" +
-	"\x04data\x18\a \x01(\fR\x04data\x12<\n" +
+	"\fobject_bytes\x18\x06 \x01(\x03R\vobjectBytes\x12\x1f\n" +
+	"\vinline_data\x18\a \x01(\fR\n" +
+	"inlineData\x12<\n" +
 	"\vseek_points\x18\b \x03(\v2\x1b.millrace.work.v1.SeekPointR\n" +
 	"seekPoints\x12 \n" +
 	"\vindex_bytes\x18\xac\x02 \x01(\x03R\n" +
@@ -3527,46 +3530,46 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\"=\n" +
 	"\tSeekPoint\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\x03R\arecords\x12\x16\n" +
-	"\x06offset\x18\x02 \x01(\x03R\x06offset\"\x91\x06\n" +
+	"\x06offset\x18\x02 \x01(\x03R\x06offset\"\xf8\x06\n" +
 	"\x0fSessionResponse\x126\n" +
-	"\battached\x18\x01 \x01(\v2\x1a.millrace.work.v1.AttachedR\battached\x120\n" +
-	"\x04jobs\x18\x02 \x03(\v2\x1c.millrace.work.v1.JobContextR\x04jobs\x12/\n" +
+	"\battached\x18\x01 \x01(\v2\x1a.millrace.work.v1.AttachedR\battached\x12?\n" +
+	"\fjob_contexts\x18\x02 \x03(\v2\x1c.millrace.work.v1.JobContextR\vjobContexts\x12/\n" +
 	"\x06grants\x18\x03 \x03(\v2\x17.millrace.work.v1.LeaseR\x06grants\x120\n" +
 	"\x04acks\x18\x04 \x03(\v2\x1c.millrace.work.v1.OutcomeAckR\x04acks\x122\n" +
-	"\arevokes\x18\x05 \x03(\v2\x18.millrace.work.v1.RevokeR\arevokes\x12\x1c\n" +
-	"\theartbeat\x18\x06 \x01(\x04R\theartbeat\x12\x14\n" +
-	"\x05drain\x18\a \x01(\bR\x05drain\x12<\n" +
-	"\fdrain_within\x18\b \x01(\v2\x19.google.protobuf.DurationR\vdrainWithin\x12\x1d\n" +
+	"\arevokes\x18\x05 \x03(\v2\x18.millrace.work.v1.RevokeR\arevokes\x12'\n" +
+	"\x0facked_heartbeat\x18\x06 \x01(\x04R\x0eackedHeartbeat\x12\x14\n" +
+	"\x05drain\x18\a \x01(\bR\x05drain\x12>\n" +
+	"\rdrain_timeout\x18\b \x01(\v2\x19.google.protobuf.DurationR\fdrainTimeout\x12\x1d\n" +
 	"\n" +
 	"ended_jobs\x18\t \x03(\x04R\tendedJobs\x12!\n" +
 	"\fstopped_jobs\x18\n" +
 	" \x03(\x04R\vstoppedJobs\x12\x18\n" +
-	"\awarning\x18\v \x01(\tR\awarning\x123\n" +
-	"\apermits\x18\f \x03(\v2\x19.millrace.work.v1.PermitsR\apermits\x125\n" +
+	"\awarning\x18\v \x01(\tR\awarning\x12F\n" +
+	"\x0fgranted_permits\x18\f \x03(\v2\x1d.millrace.work.v1.RatePermitsR\x0egrantedPermits\x125\n" +
 	"\fended_stages\x18\r \x03(\v2\x12.millrace.v1.RangeR\vendedStages\x12 \n" +
 	"\vstore_probe\x18\xac\x02 \x01(\tR\n" +
-	"storeProbe\x12\x19\n" +
-	"\amigrate\x18\xca\x02 \x03(\x04R\amigrate\x12\x1c\n" +
-	"\tdrop_held\x18\xcb\x02 \x03(\tR\bdropHeld\x12\"\n" +
-	"\fpartner_jobs\x18\xcc\x02 \x03(\x04R\vpartnerJobs\x12\x17\n" +
-	"\x06repair\x18\xcd\x02 \x03(\tR\x06repair\x12+\n" +
+	"storeProbe\x12'\n" +
+	"\x0fjobs_to_migrate\x18\xca\x02 \x03(\x04R\rjobsToMigrate\x122\n" +
+	"\x15local_outputs_to_drop\x18\xcb\x02 \x03(\tR\x12localOutputsToDrop\x12\"\n" +
+	"\fpartner_jobs\x18\xcc\x02 \x03(\x04R\vpartnerJobs\x12+\n" +
+	"\x11objects_to_repair\x18\xcd\x02 \x03(\tR\x0fobjectsToRepair\x12+\n" +
 	"\x04bans\x18\xd4\x02 \x01(\v2\x16.millrace.work.v1.BansR\x04bans\"\x1c\n" +
 	"\x04Bans\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\x86\x03\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xf8\x03\n" +
 	"\bAttached\x12\x12\n" +
-	"\x04term\x18\x01 \x01(\x04R\x04term\x12/\n" +
-	"\x05lease\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x127\n" +
-	"\theartbeat\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\theartbeat\x12+\n" +
-	"\x04keep\x18\x04 \x03(\v2\x17.millrace.work.v1.FenceR\x04keep\x12+\n" +
-	"\x04drop\x18\x05 \x03(\v2\x17.millrace.work.v1.FenceR\x04drop\x12\x18\n" +
-	"\aversion\x18\x06 \x01(\tR\aversion\x12\x1a\n" +
-	"\bprotocol\x18\a \x01(\rR\bprotocol\x12\x14\n" +
-	"\x05store\x18\b \x01(\tR\x05store\x12\x1f\n" +
+	"\x04term\x18\x01 \x01(\x04R\x04term\x12@\n" +
+	"\x0elease_duration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\x12H\n" +
+	"\x12heartbeat_interval\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x11heartbeatInterval\x12=\n" +
+	"\x0eleases_to_keep\x18\x04 \x03(\v2\x17.millrace.work.v1.FenceR\fleasesToKeep\x12=\n" +
+	"\x0eleases_to_drop\x18\x05 \x03(\v2\x17.millrace.work.v1.FenceR\fleasesToDrop\x12\x18\n" +
+	"\aversion\x18\x06 \x01(\tR\aversion\x12)\n" +
+	"\x10protocol_version\x18\a \x01(\rR\x0fprotocolVersion\x12#\n" +
+	"\rstore_address\x18\b \x01(\tR\fstoreAddress\x12\x1f\n" +
 	"\vstore_probe\x18\t \x01(\tR\n" +
-	"storeProbe\x12#\n" +
-	"\rstore_private\x18\n" +
-	" \x01(\bR\fstorePrivate\x12\x10\n" +
-	"\x03log\x18\v \x01(\fR\x03log\"\xe0\a\n" +
+	"storeProbe\x12(\n" +
+	"\x10is_store_private\x18\n" +
+	" \x01(\bR\x0eisStorePrivate\x12\x19\n" +
+	"\blog_name\x18\v \x01(\fR\alogName\"\xca\b\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -3576,99 +3579,97 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x04plan\x18\x05 \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12\x15\n" +
 	"\x06job_id\x18\x06 \x01(\tR\x05jobId\x12\x1b\n" +
 	"\tplan_only\x18\a \x01(\bR\bplanOnly\x12-\n" +
-	"\auploads\x18\b \x03(\v2\x13.millrace.v1.UploadR\auploads\x12\x14\n" +
-	"\x05retry\x18\t \x01(\rR\x05retry\x12\x16\n" +
-	"\x06writer\x18\n" +
-	" \x01(\tR\x06writer\x12\x14\n" +
-	"\x05trace\x18\v \x01(\tR\x05trace\x123\n" +
+	"\auploads\x18\b \x03(\v2\x13.millrace.v1.UploadR\auploads\x12!\n" +
+	"\fretry_number\x18\t \x01(\rR\vretryNumber\x12\x1b\n" +
+	"\twriter_id\x18\n" +
+	" \x01(\tR\bwriterId\x12!\n" +
+	"\ftrace_parent\x18\v \x01(\tR\vtraceParent\x123\n" +
 	"\twidenings\x18\f \x03(\v2\x15.millrace.v1.WideningR\twidenings\x127\n" +
-	"\tfile_list\x18\r \x01(\v2\x1a.millrace.work.v1.FileListR\bfileList\x12$\n" +
-	"\x0emay_list_files\x18\x0e \x01(\bR\fmayListFiles\x126\n" +
-	"\boverflow\x18\x0f \x01(\v2\x1a.millrace.work.v1.OverflowR\boverflow\x12\x12\n" +
+	"\tfile_list\x18\r \x01(\v2\x1a.millrace.work.v1.FileListR\bfileList\x12)\n" +
+	"\x11may_use_file_list\x18\x0e \x01(\bR\x0emayUseFileList\x12<\n" +
+	"\boverflow\x18\x0f \x01(\v2 .millrace.work.v1.OverflowObjectR\boverflow\x12\x12\n" +
 	"\x04user\x18\x10 \x01(\tR\x04user\x12\x16\n" +
-	"\x06groups\x18n \x03(\tR\x06groups\x120\n" +
-	"\x06repair\x18\x11 \x01(\x0e2\x18.millrace.work.v1.RepairR\x06repair\x122\n" +
-	"\acommits\x18\x1e \x03(\v2\x18.millrace.work.v1.CommitR\acommits\x12\x1c\n" +
-	"\tretriable\x18\x1f \x01(\bR\tretriable\x12\x1f\n" +
-	"\n" +
-	"incomplete\x18\xbc\x05 \x01(\bR\n" +
-	"incomplete\x125\n" +
-	"\bleft_out\x18\xab\x01 \x01(\v2\x19.millrace.work.v1.LeftOutR\aleftOut\x120\n" +
+	"\x06groups\x18n \x03(\tR\x06groups\x12=\n" +
+	"\vrepair_mode\x18\x11 \x01(\x0e2\x1c.millrace.work.v1.RepairModeR\n" +
+	"repairMode\x12A\n" +
+	"\x0fearlier_commits\x18\x1e \x03(\v2\x18.millrace.work.v1.CommitR\x0eearlierCommits\x12!\n" +
+	"\fis_retriable\x18\x1f \x01(\bR\visRetriable\x12$\n" +
+	"\ris_incomplete\x18\xbc\x05 \x01(\bR\fisIncomplete\x12J\n" +
+	"\x0fomitted_records\x18\xab\x01 \x01(\v2 .millrace.work.v1.OmittedRecordsR\x0eomittedRecords\x120\n" +
 	"\x14submitted_unix_nanos\x18  \x01(\x03R\x12submittedUnixNanos\x12H\n" +
-	"\x13planned_step_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x12(\n" +
-	"\x0fplain_functions\x18\xd4\x02 \x01(\bR\x0eplainFunctions\"K\n" +
-	"\x06Commit\x12\x14\n" +
-	"\x05retry\x18\x01 \x01(\rR\x05retry\x12\x14\n" +
-	"\x05files\x18\x02 \x01(\x03R\x05files\x12\x15\n" +
-	"\x06job_id\x18\x03 \x01(\tR\x05jobId\"]\n" +
-	"\bOverflow\x12\x16\n" +
+	"\x13planned_step_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x12-\n" +
+	"\x12no_async_functions\x18\xd4\x02 \x01(\bR\x10noAsyncFunctions\"a\n" +
+	"\x06Commit\x12!\n" +
+	"\fretry_number\x18\x01 \x01(\rR\vretryNumber\x12\x1d\n" +
+	"\n" +
+	"file_count\x18\x02 \x01(\x03R\tfileCount\x12\x15\n" +
+	"\x06job_id\x18\x03 \x01(\tR\x05jobId\"c\n" +
+	"\x0eOverflowObject\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xcc\t\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xde\n" +
+	"\n" +
 	"\x05Lease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
-	"\x05range\x18\x03 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x18\n" +
-	"\acontext\x18\x04 \x01(\tR\acontext\x12/\n" +
+	"\x05range\x18\x03 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12%\n" +
+	"\x0econtext_digest\x18\x04 \x01(\tR\rcontextDigest\x12/\n" +
 	"\x06splits\x18\x05 \x03(\v2\x17.millrace.work.v1.SplitR\x06splits\x120\n" +
 	"\x06inputs\x18\x06 \x03(\v2\x18.millrace.work.v1.OutputR\x06inputs\x12\x14\n" +
 	"\x05batch\x18\a \x01(\rR\x05batch\x12\x18\n" +
 	"\aattempt\x18\b \x01(\rR\aattempt\x123\n" +
 	"\atimeout\x18\t \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x14\n" +
 	"\x05slots\x18\n" +
-	" \x01(\rR\x05slots\x12\x19\n" +
-	"\bmay_skip\x18\v \x01(\x04R\amaySkip\x121\n" +
-	"\x14may_skip_invocations\x18\xe6\x01 \x01(\bR\x12maySkipInvocations\x12.\n" +
-	"\afailure\x18\f \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x16\n" +
-	"\x06failed\x18\r \x01(\rR\x06failed\x12%\n" +
+	" \x01(\rR\x05slots\x12,\n" +
+	"\x12dead_letter_budget\x18\v \x01(\x04R\x10deadLetterBudget\x12=\n" +
+	"\x1aexempts_failed_invocations\x18\xe6\x01 \x01(\bR\x18exemptsFailedInvocations\x12.\n" +
+	"\afailure\x18\f \x01(\v2\x14.millrace.v1.FailureR\afailure\x12#\n" +
+	"\rfailure_count\x18\r \x01(\rR\ffailureCount\x12%\n" +
 	"\x0efailed_attempt\x18\x0e \x01(\rR\rfailedAttempt\x12\x1f\n" +
 	"\vmay_restart\x18\x0f \x01(\bR\n" +
-	"mayRestart\x121\n" +
-	"\x06tables\x18\x10 \x03(\v2\x19.millrace.work.v1.OutputsR\x06tables\x12\x1f\n" +
+	"mayRestart\x12A\n" +
+	"\rtable_outputs\x18\x10 \x03(\v2\x1c.millrace.work.v1.OutputListR\ftableOutputs\x12\x1f\n" +
 	"\vfleet_slots\x18\x11 \x01(\rR\n" +
-	"fleetSlots\x12\x1f\n" +
-	"\vsame_inputs\x18\x12 \x01(\bR\n" +
-	"sameInputs\x126\n" +
-	"\boverflow\x18\x13 \x01(\v2\x1a.millrace.work.v1.OverflowR\boverflow\x124\n" +
-	"\bcall_for\x18\x14 \x01(\v2\x19.google.protobuf.DurationR\acallFor\x12\x1f\n" +
+	"fleetSlots\x12#\n" +
+	"\rreuses_inputs\x18\x12 \x01(\bR\freusesInputs\x12<\n" +
+	"\boverflow\x18\x13 \x01(\v2 .millrace.work.v1.OverflowObjectR\boverflow\x12E\n" +
+	"\x11call_start_window\x18\x14 \x01(\v2\x19.google.protobuf.DurationR\x0fcallStartWindow\x12\x1f\n" +
 	"\vinputs_from\x18\x15 \x01(\x03R\n" +
 	"inputsFrom\x12\x1f\n" +
-	"\vslot_sharer\x18\x16 \x01(\bR\n" +
-	"slotSharer\x12\x1b\n" +
-	"\tlast_call\x18\x17 \x01(\bR\blastCall\x12\x12\n" +
-	"\x04gpus\x18\x1e \x01(\x04R\x04gpus\x12-\n" +
-	"\x12may_return_records\x18\xf0\x01 \x01(\bR\x10mayReturnRecords\x12\"\n" +
-	"\fmay_postpone\x18\xf1\x01 \x01(\bR\vmayPostpone\x12(\n" +
-	"\x0ftries_elsewhere\x18\xc0\x02 \x01(\bR\x0etriesElsewhere\x12 \n" +
-	"\vfirst_retry\x18\xf2\x01 \x01(\rR\n" +
-	"firstRetry\x12:\n" +
+	"\vshares_slot\x18\x16 \x01(\bR\n" +
+	"sharesSlot\x12 \n" +
+	"\fis_last_call\x18\x17 \x01(\bR\n" +
+	"isLastCall\x12\x19\n" +
+	"\bgpu_mask\x18\x1e \x01(\x04R\agpuMask\x12-\n" +
+	"\x12may_return_records\x18\xf0\x01 \x01(\bR\x10mayReturnRecords\x12-\n" +
+	"\x12may_postpone_retry\x18\xf1\x01 \x01(\bR\x10mayPostponeRetry\x122\n" +
+	"\x15retries_on_other_host\x18\xc0\x02 \x01(\bR\x12retriesOnOtherHost\x12-\n" +
+	"\x12first_retry_number\x18\xf2\x01 \x01(\rR\x10firstRetryNumber\x12:\n" +
 	"\apartner\x18\xcc\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\apartner\x12/\n" +
-	"\x13has_successful_call\x18\xcb\x02 \x01(\bR\x11hasSuccessfulCallJ\x06\b\xca\x02\x10\xcb\x02\"=\n" +
-	"\aOutputs\x122\n" +
+	"\x13has_successful_call\x18\xcb\x02 \x01(\bR\x11hasSuccessfulCallJ\x06\b\xca\x02\x10\xcb\x02\"@\n" +
+	"\n" +
+	"OutputList\x122\n" +
 	"\aoutputs\x18\x01 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"{\n" +
 	"\x05Split\x12\x1a\n" +
 	"\bfragment\x18\x01 \x01(\rR\bfragment\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x03 \x01(\x03R\x02to\x122\n" +
-	"\x06source\x18\x04 \x01(\v2\x1a.millrace.work.v1.FragmentR\x06source\"U\n" +
+	"\x06source\x18\x04 \x01(\v2\x1a.millrace.work.v1.FragmentR\x06source\"b\n" +
 	"\n" +
 	"OutcomeAck\x12-\n" +
-	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12\x18\n" +
-	"\arefused\x18\x02 \x01(\tR\arefused\"n\n" +
+	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12%\n" +
+	"\x0erefusal_reason\x18\x02 \x01(\tR\rrefusalReason\"u\n" +
 	"\x06Revoke\x12-\n" +
-	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12\x1d\n" +
-	"\n" +
-	"if_waiting\x18\x02 \x01(\bR\tifWaiting\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason\"\xa9\x01\n" +
-	"\aLeftOut\x12!\n" +
-	"\ffailed_items\x18\x01 \x03(\x03R\vfailedItems\x12\x1f\n" +
+	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12$\n" +
+	"\x0eonly_if_queued\x18\x02 \x01(\bR\fonlyIfQueued\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\"\xd5\x01\n" +
+	"\x0eOmittedRecords\x12,\n" +
+	"\x12failed_item_bounds\x18\x01 \x03(\x03R\x10failedItemBounds\x12\x1f\n" +
 	"\vonly_totals\x18\x02 \x01(\bR\n" +
-	"onlyTotals\x12\x18\n" +
-	"\aallowed\x18\x03 \x01(\bR\aallowed\x12\x1e\n" +
-	"\n" +
-	"everything\x18\x04 \x01(\bR\n" +
-	"everything\x12 \n" +
-	"\vunretriable\x18\x05 \x01(\bR\vunretriable*u\n" +
+	"onlyTotals\x12!\n" +
+	"\fwithin_limit\x18\x03 \x01(\bR\vwithinLimit\x12(\n" +
+	"\x10all_items_failed\x18\x04 \x01(\bR\x0eallItemsFailed\x12'\n" +
+	"\x0fhas_unretriable\x18\x05 \x01(\bR\x0ehasUnretriable*u\n" +
 	"\x04Link\x12\x14\n" +
 	"\x10LINK_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10LINK_COORDINATOR\x10\x01\x12\x0e\n" +
@@ -3676,12 +3677,12 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"LINK_STORE\x10\x02\x12\x0f\n" +
 	"\vLINK_ORIGIN\x10\x03\x12\x0f\n" +
 	"\vLINK_BUCKET\x10\x04\x12\x0f\n" +
-	"\vLINK_WORKER\x10\x05*D\n" +
-	"\x06Repair\x12\x16\n" +
-	"\x12REPAIR_UNSPECIFIED\x10\x00\x12\x0e\n" +
+	"\vLINK_WORKER\x10\x05*W\n" +
 	"\n" +
-	"REPAIR_ADD\x10\x01\x12\x12\n" +
-	"\x0eREPAIR_REPLACE\x10\x022c\n" +
+	"RepairMode\x12\x1b\n" +
+	"\x17REPAIR_MODE_UNSPECIFIED\x10\x00\x12\x13\n" +
+	"\x0fREPAIR_MODE_ADD\x10\x01\x12\x17\n" +
+	"\x13REPAIR_MODE_REPLACE\x10\x022c\n" +
 	"\rWorkerService\x12R\n" +
 	"\aSession\x12 .millrace.work.v1.SessionRequest\x1a!.millrace.work.v1.SessionResponse(\x010\x01B9Z7github.com/millrace/millrace/internal/gen/workv1;workv1b\x06proto3"
 
@@ -3701,9 +3702,9 @@ var file_millrace_work_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 2
 var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_millrace_work_v1_session_proto_goTypes = []any{
 	(Link)(0),                         // 0: millrace.work.v1.Link
-	(Repair)(0),                       // 1: millrace.work.v1.Repair
+	(RepairMode)(0),                   // 1: millrace.work.v1.RepairMode
 	(*SessionRequest)(nil),            // 2: millrace.work.v1.SessionRequest
-	(*Permits)(nil),                   // 3: millrace.work.v1.Permits
+	(*RatePermits)(nil),               // 3: millrace.work.v1.RatePermits
 	(*Attach)(nil),                    // 4: millrace.work.v1.Attach
 	(*Crash)(nil),                     // 5: millrace.work.v1.Crash
 	(*Fence)(nil),                     // 6: millrace.work.v1.Fence
@@ -3713,7 +3714,7 @@ var file_millrace_work_v1_session_proto_goTypes = []any{
 	(*Progress)(nil),                  // 10: millrace.work.v1.Progress
 	(*LinkWait)(nil),                  // 11: millrace.work.v1.LinkWait
 	(*Outcome)(nil),                   // 12: millrace.work.v1.Outcome
-	(*Stop)(nil),                      // 13: millrace.work.v1.Stop
+	(*EarlyStop)(nil),                 // 13: millrace.work.v1.EarlyStop
 	(*PostponedRetry)(nil),            // 14: millrace.work.v1.PostponedRetry
 	(*Output)(nil),                    // 15: millrace.work.v1.Output
 	(*ShuffleServer)(nil),             // 16: millrace.work.v1.ShuffleServer
@@ -3723,13 +3724,13 @@ var file_millrace_work_v1_session_proto_goTypes = []any{
 	(*Attached)(nil),                  // 20: millrace.work.v1.Attached
 	(*JobContext)(nil),                // 21: millrace.work.v1.JobContext
 	(*Commit)(nil),                    // 22: millrace.work.v1.Commit
-	(*Overflow)(nil),                  // 23: millrace.work.v1.Overflow
+	(*OverflowObject)(nil),            // 23: millrace.work.v1.OverflowObject
 	(*Lease)(nil),                     // 24: millrace.work.v1.Lease
-	(*Outputs)(nil),                   // 25: millrace.work.v1.Outputs
+	(*OutputList)(nil),                // 25: millrace.work.v1.OutputList
 	(*Split)(nil),                     // 26: millrace.work.v1.Split
 	(*OutcomeAck)(nil),                // 27: millrace.work.v1.OutcomeAck
 	(*Revoke)(nil),                    // 28: millrace.work.v1.Revoke
-	(*LeftOut)(nil),                   // 29: millrace.work.v1.LeftOut
+	(*OmittedRecords)(nil),            // 29: millrace.work.v1.OmittedRecords
 	nil,                               // 30: millrace.work.v1.Attach.LabelsEntry
 	(*durationpb.Duration)(nil),       // 31: google.protobuf.Duration
 	(millracev1.LeaseKind)(0),         // 32: millrace.v1.LeaseKind
@@ -3755,20 +3756,20 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	8,  // 1: millrace.work.v1.SessionRequest.credit:type_name -> millrace.work.v1.Credit
 	12, // 2: millrace.work.v1.SessionRequest.outcomes:type_name -> millrace.work.v1.Outcome
 	9,  // 3: millrace.work.v1.SessionRequest.heartbeat:type_name -> millrace.work.v1.Heartbeat
-	3,  // 4: millrace.work.v1.SessionRequest.permits:type_name -> millrace.work.v1.Permits
+	3,  // 4: millrace.work.v1.SessionRequest.permit_requests:type_name -> millrace.work.v1.RatePermits
 	30, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
 	7,  // 6: millrace.work.v1.Attach.leases:type_name -> millrace.work.v1.HeldLease
 	12, // 7: millrace.work.v1.Attach.outcomes:type_name -> millrace.work.v1.Outcome
-	5,  // 8: millrace.work.v1.Attach.crash:type_name -> millrace.work.v1.Crash
+	5,  // 8: millrace.work.v1.Attach.last_crash:type_name -> millrace.work.v1.Crash
 	31, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
 	6,  // 10: millrace.work.v1.HeldLease.fence:type_name -> millrace.work.v1.Fence
 	32, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
 	33, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
-	31, // 13: millrace.work.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	31, // 13: millrace.work.v1.Credit.max_prefetch_duration:type_name -> google.protobuf.Duration
 	10, // 14: millrace.work.v1.Heartbeat.progress:type_name -> millrace.work.v1.Progress
 	6,  // 15: millrace.work.v1.Progress.fence:type_name -> millrace.work.v1.Fence
 	34, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
-	35, // 17: millrace.work.v1.Progress.call:type_name -> millrace.v1.Item
+	35, // 17: millrace.work.v1.Progress.current_call:type_name -> millrace.v1.Item
 	36, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
 	11, // 19: millrace.work.v1.Progress.link_wait:type_name -> millrace.work.v1.LinkWait
 	31, // 20: millrace.work.v1.LinkWait.time:type_name -> google.protobuf.Duration
@@ -3783,47 +3784,47 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	39, // 29: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
 	31, // 30: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
 	40, // 31: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
-	15, // 32: millrace.work.v1.Outcome.letters:type_name -> millrace.work.v1.Output
-	13, // 33: millrace.work.v1.Outcome.stop:type_name -> millrace.work.v1.Stop
-	31, // 34: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
-	31, // 35: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	15, // 32: millrace.work.v1.Outcome.dead_letters:type_name -> millrace.work.v1.Output
+	13, // 33: millrace.work.v1.Outcome.early_stop:type_name -> millrace.work.v1.EarlyStop
+	31, // 34: millrace.work.v1.Outcome.seek_time:type_name -> google.protobuf.Duration
+	31, // 35: millrace.work.v1.Outcome.load_time:type_name -> google.protobuf.Duration
 	31, // 36: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
 	31, // 37: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
 	31, // 38: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
-	35, // 39: millrace.work.v1.Outcome.calls:type_name -> millrace.v1.Item
+	35, // 39: millrace.work.v1.Outcome.notable_calls:type_name -> millrace.v1.Item
 	11, // 40: millrace.work.v1.Outcome.link_wait:type_name -> millrace.work.v1.LinkWait
 	16, // 41: millrace.work.v1.Outcome.unreachable_partner:type_name -> millrace.work.v1.ShuffleServer
-	39, // 42: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
-	35, // 43: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
-	14, // 44: millrace.work.v1.Stop.postponed:type_name -> millrace.work.v1.PostponedRetry
-	31, // 45: millrace.work.v1.PostponedRetry.pause:type_name -> google.protobuf.Duration
+	39, // 42: millrace.work.v1.EarlyStop.failure:type_name -> millrace.v1.Failure
+	35, // 43: millrace.work.v1.EarlyStop.failed_call:type_name -> millrace.v1.Item
+	14, // 44: millrace.work.v1.EarlyStop.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	31, // 45: millrace.work.v1.PostponedRetry.backoff:type_name -> google.protobuf.Duration
 	41, // 46: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
 	17, // 47: millrace.work.v1.Output.seek_points:type_name -> millrace.work.v1.SeekPoint
 	16, // 48: millrace.work.v1.Output.shuffle_server:type_name -> millrace.work.v1.ShuffleServer
 	16, // 49: millrace.work.v1.Output.partner:type_name -> millrace.work.v1.ShuffleServer
 	20, // 50: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
-	21, // 51: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
+	21, // 51: millrace.work.v1.SessionResponse.job_contexts:type_name -> millrace.work.v1.JobContext
 	24, // 52: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
 	27, // 53: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
 	28, // 54: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
-	31, // 55: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	3,  // 56: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
+	31, // 55: millrace.work.v1.SessionResponse.drain_timeout:type_name -> google.protobuf.Duration
+	3,  // 56: millrace.work.v1.SessionResponse.granted_permits:type_name -> millrace.work.v1.RatePermits
 	33, // 57: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
 	19, // 58: millrace.work.v1.SessionResponse.bans:type_name -> millrace.work.v1.Bans
-	31, // 59: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
-	31, // 60: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	6,  // 61: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
-	6,  // 62: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
+	31, // 59: millrace.work.v1.Attached.lease_duration:type_name -> google.protobuf.Duration
+	31, // 60: millrace.work.v1.Attached.heartbeat_interval:type_name -> google.protobuf.Duration
+	6,  // 61: millrace.work.v1.Attached.leases_to_keep:type_name -> millrace.work.v1.Fence
+	6,  // 62: millrace.work.v1.Attached.leases_to_drop:type_name -> millrace.work.v1.Fence
 	42, // 63: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
 	43, // 64: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
 	40, // 65: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
 	44, // 66: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
 	45, // 67: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
 	46, // 68: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
-	23, // 69: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
-	1,  // 70: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
-	22, // 71: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
-	29, // 72: millrace.work.v1.JobContext.left_out:type_name -> millrace.work.v1.LeftOut
+	23, // 69: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.OverflowObject
+	1,  // 70: millrace.work.v1.JobContext.repair_mode:type_name -> millrace.work.v1.RepairMode
+	22, // 71: millrace.work.v1.JobContext.earlier_commits:type_name -> millrace.work.v1.Commit
+	29, // 72: millrace.work.v1.JobContext.omitted_records:type_name -> millrace.work.v1.OmittedRecords
 	47, // 73: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
 	6,  // 74: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
 	32, // 75: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
@@ -3832,11 +3833,11 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	15, // 78: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
 	31, // 79: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
 	39, // 80: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	25, // 81: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
-	23, // 82: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
-	31, // 83: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	25, // 81: millrace.work.v1.Lease.table_outputs:type_name -> millrace.work.v1.OutputList
+	23, // 82: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.OverflowObject
+	31, // 83: millrace.work.v1.Lease.call_start_window:type_name -> google.protobuf.Duration
 	16, // 84: millrace.work.v1.Lease.partner:type_name -> millrace.work.v1.ShuffleServer
-	15, // 85: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
+	15, // 85: millrace.work.v1.OutputList.outputs:type_name -> millrace.work.v1.Output
 	48, // 86: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
 	6,  // 87: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
 	6,  // 88: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence

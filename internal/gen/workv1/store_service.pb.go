@@ -418,7 +418,7 @@ type ListObjectsRequest struct {
 	// The bookmark's folder, with its last slash.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// The page begins after this name.
-	After string `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	StartAfter string `protobuf:"bytes,2,opt,name=start_after,json=startAfter,proto3" json:"start_after,omitempty"`
 	// The caller's lease.
 	Lease         *LeaseProof `protobuf:"bytes,3,opt,name=lease,proto3" json:"lease,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -462,9 +462,9 @@ func (x *ListObjectsRequest) GetPrefix() string {
 	return ""
 }
 
-func (x *ListObjectsRequest) GetAfter() string {
+func (x *ListObjectsRequest) GetStartAfter() string {
 	if x != nil {
-		return x.After
+		return x.StartAfter
 	}
 	return ""
 }
@@ -482,7 +482,7 @@ type ListObjectsResponse struct {
 	// The objects' names.
 	Names []string `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`
 	// Another page follows.
-	More          bool `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
+	HasMore       bool `protobuf:"varint,2,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -524,9 +524,9 @@ func (x *ListObjectsResponse) GetNames() []string {
 	return nil
 }
 
-func (x *ListObjectsResponse) GetMore() bool {
+func (x *ListObjectsResponse) GetHasMore() bool {
 	if x != nil {
-		return x.More
+		return x.HasMore
 	}
 	return false
 }
@@ -539,9 +539,9 @@ type CheckReaderRequest struct {
 	// The reader's lease.
 	Lease *LeaseProof `protobuf:"bytes,2,opt,name=lease,proto3" json:"lease,omitempty"`
 	// The name in the reader's certificate; empty without TLS.
-	Certificate string `protobuf:"bytes,3,opt,name=certificate,proto3" json:"certificate,omitempty"`
+	CertificateName string `protobuf:"bytes,3,opt,name=certificate_name,json=certificateName,proto3" json:"certificate_name,omitempty"`
 	// The name of the token with which the reader has joined, if any.
-	Token         string `protobuf:"bytes,4,opt,name=token,proto3" json:"token,omitempty"`
+	TokenName     string `protobuf:"bytes,4,opt,name=token_name,json=tokenName,proto3" json:"token_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -590,16 +590,16 @@ func (x *CheckReaderRequest) GetLease() *LeaseProof {
 	return nil
 }
 
-func (x *CheckReaderRequest) GetCertificate() string {
+func (x *CheckReaderRequest) GetCertificateName() string {
 	if x != nil {
-		return x.Certificate
+		return x.CertificateName
 	}
 	return ""
 }
 
-func (x *CheckReaderRequest) GetToken() string {
+func (x *CheckReaderRequest) GetTokenName() string {
 	if x != nil {
-		return x.Token
+		return x.TokenName
 	}
 	return ""
 }
@@ -668,19 +668,21 @@ const file_millrace_work_v1_store_service_proto_rawDesc = "" +
 	"\x13DeleteObjectRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x122\n" +
 	"\x05lease\x18\x02 \x01(\v2\x1c.millrace.work.v1.LeaseProofR\x05lease\"\x16\n" +
-	"\x14DeleteObjectResponse\"v\n" +
+	"\x14DeleteObjectResponse\"\x81\x01\n" +
 	"\x12ListObjectsRequest\x12\x16\n" +
-	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x14\n" +
-	"\x05after\x18\x02 \x01(\tR\x05after\x122\n" +
-	"\x05lease\x18\x03 \x01(\v2\x1c.millrace.work.v1.LeaseProofR\x05lease\"?\n" +
+	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1f\n" +
+	"\vstart_after\x18\x02 \x01(\tR\n" +
+	"startAfter\x122\n" +
+	"\x05lease\x18\x03 \x01(\v2\x1c.millrace.work.v1.LeaseProofR\x05lease\"F\n" +
 	"\x13ListObjectsResponse\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more\"\x94\x01\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\x12\x19\n" +
+	"\bhas_more\x18\x02 \x01(\bR\ahasMore\"\xa6\x01\n" +
 	"\x12CheckReaderRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x122\n" +
-	"\x05lease\x18\x02 \x01(\v2\x1c.millrace.work.v1.LeaseProofR\x05lease\x12 \n" +
-	"\vcertificate\x18\x03 \x01(\tR\vcertificate\x12\x14\n" +
-	"\x05token\x18\x04 \x01(\tR\x05token\"\x15\n" +
+	"\x05lease\x18\x02 \x01(\v2\x1c.millrace.work.v1.LeaseProofR\x05lease\x12)\n" +
+	"\x10certificate_name\x18\x03 \x01(\tR\x0fcertificateName\x12\x1d\n" +
+	"\n" +
+	"token_name\x18\x04 \x01(\tR\ttokenName\"\x15\n" +
 	"\x13CheckReaderResponse2\xe1\x03\n" +
 	"\fStoreService\x12_\n" +
 	"\fCreateObject\x12%.millrace.work.v1.CreateObjectRequest\x1a&.millrace.work.v1.CreateObjectResponse(\x01\x12Y\n" +

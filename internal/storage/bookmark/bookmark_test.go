@@ -63,14 +63,14 @@ func TestAFrozenCommitLosesAndLeavesNothing(t *testing.T) {
 func TestDeadLetteredRecordsAreRetriedOnce(t *testing.T) {
 	s := store.NewMemory()
 	first := drafted(t, s, "job")
-	must.OK(t, first.confirm(t, Result{LeftOut: &workpb.LeftOut{}}))
+	must.OK(t, first.confirm(t, Result{LeftOut: &workpb.OmittedRecords{}}))
 	must.OK(t, drafted(t, s, "later").confirm(t, Result{}))
 	retry, kept := drafted(t, s, "job"), &workpb.Header{}
 	if !retry.RetryOf(first.BookmarkDraft) {
 		t.Fatal("the retry is refused")
 	}
 	must.OK(t, retry.Kept(t.Context(), "own", kept))
-	must.OK(t, retry.confirm(t, Result{LeftOut: &workpb.LeftOut{}}))
+	must.OK(t, retry.confirm(t, Result{LeftOut: &workpb.OmittedRecords{}}))
 	if len(kept.Names) != 1 || drafted(t, s, "job").RetryOf(first.BookmarkDraft) {
 		t.Errorf("it has kept %q, or may run twice", kept.Names)
 	}

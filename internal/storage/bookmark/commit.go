@@ -26,7 +26,7 @@ type Result struct {
 	// in BookmarkDraft.change_stages.
 	Changes []*workpb.BookmarkChange
 	// LeftOut describes the records that the job has dead-lettered. It is nil if there are none.
-	LeftOut *workpb.LeftOut
+	LeftOut *workpb.OmittedRecords
 	// Incomplete means that the commit leaves a folder without its success mark; see workpb.JobContext.
 	Incomplete bool
 	// Files is the number of files that the commit adds to a folder.
@@ -179,7 +179,7 @@ func nextCommit(previous *bookmarkpb.Commit, d *workpb.BookmarkDraft, r Result) 
 	c.Marker = d.GetMarker()
 	c.Generation = d.GetGeneration()
 	// A command that has produced nothing doesn't bind later runs, so a typo in it can simply be corrected.
-	if !r.LeftOut.GetEverything() || len(d.GetChangeStages()) > 0 {
+	if !r.LeftOut.GetAllItemsFailed() || len(d.GetChangeStages()) > 0 {
 		c.Definition = d.GetDefinition()
 	}
 	c.JobId = d.GetJobId()
@@ -196,8 +196,8 @@ func nextCommit(previous *bookmarkpb.Commit, d *workpb.BookmarkDraft, r Result) 
 	if left := r.LeftOut; left != nil {
 		job := &bookmarkpb.KeptJob{
 			JobId: c.JobId, Tag: c.Marker.GetTag(),
-			FailedItems: left.GetFailedItems(), OnlyTotals: left.GetOnlyTotals(), Allowed: left.GetAllowed(),
-			Unretriable: left.GetUnretriable(),
+			FailedItems: left.GetFailedItemBounds(), OnlyTotals: left.GetOnlyTotals(), Allowed: left.GetWithinLimit(),
+			Unretriable: left.GetHasUnretriable(),
 		}
 		for _, o := range d.GetKept() {
 			job.Objects = append(job.Objects, o.GetName())

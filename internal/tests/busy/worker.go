@@ -35,7 +35,7 @@ func newWorker(ctx context.Context, n int) *worker {
 		labels[fmt.Sprint("label", i)] = fmt.Sprintf("%060d", i)
 	}
 	w.requests <- &workpb.SessionRequest{Attach: &workpb.Attach{
-		Protocol: protocol.Version, Worker: fmt.Sprintf("w%062d", n), Session: 1, Slots: slots, MemoryBytes: 1 << 30,
+		ProtocolVersion: protocol.Version, Worker: fmt.Sprintf("w%062d", n), Session: 1, Slots: slots, MemoryBytes: 1 << 30,
 		Processors: []string{"command:*"}, Labels: labels, Version: text(200),
 	}}
 	w.requests <- &workpb.SessionRequest{Credit: &workpb.Credit{Leases: slots}}
@@ -58,8 +58,8 @@ func (w *worker) Recv() (*workpb.SessionRequest, error) {
 // Send receives a message from the coordinator, and simulates the leases that it grants.
 func (w *worker) Send(m *workpb.SessionResponse) error {
 	for _, ack := range m.Acks {
-		if ack.Refused != "" {
-			return fmt.Errorf("the coordinator refused an outcome: %s", ack.Refused)
+		if ack.RefusalReason != "" {
+			return fmt.Errorf("the coordinator refused an outcome: %s", ack.RefusalReason)
 		}
 	}
 	for _, l := range m.Grants {
@@ -105,9 +105,9 @@ func deadLetter(o *workpb.Outcome) {
 	o.Class = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
 	o.Counters.RecordsSkipped = n
 	o.Failure = &pb.Failure{BadRecords: slices.Repeat([]*pb.BadRecord{bad}, n)}
-	o.Letters = &workpb.Output{
-		Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: n, Count: 1, Bytes: int64(n * len(letter)),
-		Data: output.Append(slices.Repeat(output.Append(nil, letter), n)),
+	o.DeadLetters = &workpb.Output{
+		Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: n, BatchCount: 1, Bytes: int64(n * len(letter)),
+		InlineData: output.Append(slices.Repeat(output.Append(nil, letter), n)),
 	}
 }
 
@@ -116,7 +116,7 @@ func planOf(batches int64) *workpb.Plan {
 		Fragments: []*workpb.Fragment{{Name: text(200), Unit: workpb.Unit_UNIT_RECORDS, Extent: batches, Records: batches}},
 		Stages: []*workpb.StagePlan{{
 			Name: "cat", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
-			Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: batches},
+			Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: batches},
 		}},
 		ResultFormat:  pb.Format_FORMAT_LINES,
 		ResultColumns: []*workpb.Column{{Name: "line", Type: "VARCHAR"}},

@@ -203,7 +203,7 @@ func TestShuffle_ServerRequiresValidLease(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer conn.Close()
-		forged := &workpb.LeaseProof{Worker: "w3", Fence: &workpb.Fence{Term: 1, Lease: 2}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Range: &pb.Range{Job: 1, Stage: 2, To: 1}}
+		forged := &workpb.LeaseProof{Worker: "w3", Fence: &workpb.Fence{Term: 1, LeaseNumber: 2}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Range: &pb.Range{Job: 1, Stage: 2, To: 1}}
 		stream, err := workpb.NewStoreServiceClient(conn).ReadObject(t.Context(), &workpb.ReadObjectRequest{Name: "jobs/1/stage-1/x", Lease: forged})
 		if err == nil {
 			_, err = stream.Recv()

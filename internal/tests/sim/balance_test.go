@@ -41,10 +41,10 @@ func (s scenario) run(t *testing.T) (took time.Duration, batches, calls int) {
 	}
 	stage := &workpb.StagePlan{
 		Output: workpb.OutputKind_OUTPUT_KIND_BYTES, Requires: []string{function}, PrefixLimit: s.limit,
-		Calls: &workpb.Calls{MayStop: true, Positions: 1, Shared: s.shared > 0},
+		Calls: &workpb.CallTraits{MayStop: true, Positions: 1, Shared: s.shared > 0},
 	}
 	d := &jobDef{
-		key: "one", settings: &facts.Settings{Limits: &pb.Limits{Concurrency: s.shared}}, submitAt: 3 * time.Second,
+		key: "one", settings: &facts.JobSettings{Limits: &pb.Limits{Concurrency: s.shared}}, submitAt: 3 * time.Second,
 		records: s.records, passing: 100, perRecord: s.each,
 		calls: callsDef{slow: s.slow, bad: s.bad, perBatch: s.perBatch, failed: map[int]bool{}},
 		plan:  &workpb.Plan{Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_BYTES, Extent: int64(s.records)}}, Stages: []*workpb.StagePlan{stage}},

@@ -202,8 +202,8 @@ func (b *checker) checkFact(f state.Fact) {
 	b.w.note(reflect.TypeOf(f).Elem().Name())
 	id := jobOf(f)
 	if job := b.durable.Job(id); job != nil && job.Phase.HasEnded() {
-		b.jobs[id].expires = job.EndedAt.Add(cmp.Or(job.Settings.KeepFor.AsDuration(), b.w.params.ledger.JobRetention))
-		b.jobs[id].causes = job.Failure.GetCauses()
+		b.jobs[id].expires = job.EndedAt.Add(cmp.Or(job.Settings.Retention.AsDuration(), b.w.params.ledger.JobRetention))
+		b.jobs[id].causes = job.Failure.GetReasonNotes()
 	}
 	switch f := f.(type) {
 	case *facts.WorkerJoined:
@@ -214,11 +214,11 @@ func (b *checker) checkFact(f state.Fact) {
 		b.checkWorkers()
 	case *facts.JobAdded:
 		b.jobs[b.durable.LastJobID] = &jobModel{def: b.w.defOf(f.Spec), halves: map[model.Position]bool{}}
-		if earlier := b.jobs[model.JobID(f.Settings.Earlier)]; earlier != nil {
+		if earlier := b.jobs[model.JobID(f.Settings.ContinuedJob)]; earlier != nil {
 			b.w.note("continued job")
 			earlier.continuedBy = b.durable.LastJobID
 		}
-	case *facts.JobDropped:
+	case *facts.JobProgressDropped:
 		if j := b.jobs[id]; j.before != nil {
 			j.restore()
 			j.done = true
@@ -230,7 +230,7 @@ func (b *checker) checkFact(f state.Fact) {
 	case *facts.RangeSplit:
 		if j := b.jobs[id]; scans(j.plan, int(f.Range.Stage)) {
 			start, _ := boundsOf(j.plan, int(f.Range.Stage))
-			for _, at := range f.Cuts {
+			for _, at := range f.SplitPoints {
 				j.halves[start+model.Position(at)] = at%b.w.params.recordWidth == 0
 			}
 		}
@@ -243,7 +243,7 @@ func (b *checker) checkFact(f state.Fact) {
 	case *facts.JobEnded:
 		j := b.jobs[id]
 		j.overlong = j.inputCount() > b.w.params.ledger.MaxOutputsReadPerStage
-		if f.Suspends {
+		if f.SuspendsRetry {
 			j.suspended = new(*j)
 		}
 		if j.before != nil && !j.sending() {
@@ -339,7 +339,7 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 		j.setTail(r.Stage, f.Plan.Stages)
 	case limit != nil:
 		j.cutOff(r.Stage, *limit)
-	case f.Last:
+	case f.IsLast:
 		t.width = r.To
 	default:
 		b.checkCounters(j, r.Job)
@@ -452,7 +452,7 @@ func (b *checker) hasRightInput(j *jobModel, r model.Range, p piece) bool {
 	if j.plan.Stages[0].Cut.GetSerial() && r.From > 0 {
 		read = sumOf(j.stages[0].between(r.From-1, r.From))
 	}
-	old := b.jobs[model.JobID(b.durable.Job(r.Job).Settings.Replaces)]
+	old := b.jobs[model.JobID(b.durable.Job(r.Job).Settings.ReplacedJob)]
 	continues := r.From == 0 && old != nil && old.stages != nil &&
 		slices.ContainsFunc(old.stages[0].done, func(x doneRange) bool { return p.Read == sumOf(x.pieces) })
 	return (p.Read == read || continues) && int(p.From) == from && int(p.To) == to
@@ -501,10 +501,10 @@ func (b *checker) checkEnd(id model.JobID) {
 
 // replaced reports whether a later job has replaced a job.
 func (b *checker) replaced(id model.JobID) bool {
-	writer := cmp.Or(b.durable.Job(id).Settings.Writer, uint64(id))
+	writer := cmp.Or(b.durable.Job(id).Settings.WriterJob, uint64(id))
 	for by, j := range b.jobs {
 		if job := b.durable.Job(by); by > id && job != nil &&
-			job.Settings.Writer == writer && j.stages != nil && len(j.stages[0].done) > 0 {
+			job.Settings.WriterJob == writer && j.stages != nil && len(j.stages[0].done) > 0 {
 			return true
 		}
 	}
@@ -527,7 +527,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	stage := int(job.Failure.Range.GetStage())
 	records := d.records
 	badHere := bad
-	var c *workpb.Cut
+	var c *workpb.CutPolicy
 	if scans(job.Plan, stage) {
 		start, end := boundsOf(j.plan, stage)
 		from, to := b.w.recordsOf(start, end)
@@ -571,7 +571,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 
 // streamed reports whether the client gets rows while a stage runs.
 func (j *jobModel) streamed(stage int) bool {
-	return j.def.settings.Once && stage == len(j.plan.Stages) && j.plan.Stages[stage-1].Cut.GetRule() != workpb.CutRule_CUT_RULE_ONE
+	return j.def.settings.ReadOnce && stage == len(j.plan.Stages) && j.plan.Stages[stage-1].Cut.GetRule() != workpb.CutRule_CUT_RULE_ONE
 }
 
 // validRuns returns a job's attempts, except for attempts whose facts were lost in a failover.

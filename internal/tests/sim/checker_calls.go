@@ -27,7 +27,7 @@ func (b *checker) callsOnce(d *jobDef) bool {
 // drift.
 func (b *checker) isDueRetry(a *attempt, earlier *run) bool {
 	p := earlier.retry
-	return p != nil && a.FirstRetry >= p.Number && b.w.now-earlier.ended >= p.Pause.AsDuration()*9/10
+	return p != nil && a.FirstRetryNumber >= p.Number && b.w.now-earlier.ended >= p.Backoff.AsDuration()*9/10
 }
 
 // checkRepeated checks that records count as repeated only if there was a reason to repeat them.
@@ -120,7 +120,7 @@ func (h slotOwners) note(e ledger.Event) {
 	switch e := e.(type) {
 	case ledger.WorkerAttached:
 		for _, x := range e.Leases {
-			if !x.SlotSharer {
+			if !x.SharesSlot {
 				h[model.FenceFromProto(x.Fence)] = place{e.ID, x.Range.Job, x.Range.Stage}
 			}
 		}
@@ -133,9 +133,9 @@ func (h slotOwners) note(e ledger.Event) {
 
 // checkSlotSharer checks the grant of a slot sharer, which is a lease without a slot. The same worker must have a slot owner (a
 // lease with a slot) for the same stage.
-func (b *checker) checkSlotSharer(h slotOwners, g ledger.Grant, calls *workpb.Calls) {
+func (b *checker) checkSlotSharer(h slotOwners, g ledger.Grant, calls *workpb.CallTraits) {
 	at := place{g.Worker, g.Lease.Range.Job, g.Lease.Range.Stage}
-	if !g.Lease.SlotSharer {
+	if !g.Lease.SharesSlot {
 		h[model.FenceFromProto(g.Lease.Fence)] = at
 		return
 	}

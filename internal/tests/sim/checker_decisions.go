@@ -137,13 +137,13 @@ func (b *checker) checkRestart(id model.JobID, f *facts.JobRestarted) {
 
 // checkUnrunnable checks that a job fails as unrunnable only if no attached worker can run it.
 func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
-	class := f.Fault.GetClass()
+	class := f.Failure.GetClass()
 	if class != model.ClassInputMissing && class != model.ClassIneligible && class != model.ClassDiskFull {
 		return
 	}
 	j := l.ledger.State().Job(jobOf(f))
 	d := b.w.defOf(j.EncodedSpec)
-	stage := int(f.Fault.Range.GetStage())
+	stage := int(f.Failure.Range.GetStage())
 	// A job without retries can't try another worker, so it may fail.
 	if class == model.ClassDiskFull && d.runsOnce() {
 		return
@@ -159,7 +159,7 @@ func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
 		}
 		to := l.links[k.id]
 		if v, _ := l.ledger.WorkerView(k.id, 0); to != nil && to.worker == k && v.IsAttached && !v.IsCordoned && !v.IsDraining && k.canRun(d) {
-			b.fail("job %d fails as unrunnable, but %s can run it: %+v", f.Job, k.name, f.Fault)
+			b.fail("job %d fails as unrunnable, but %s can run it: %+v", f.Job, k.name, f.Failure)
 		}
 	}
 }
@@ -169,7 +169,7 @@ func (k *worker) canRun(d *jobDef) bool {
 	if int(d.milliGPUs) > 1000*k.gpus {
 		return false
 	}
-	return (len(d.settings.Labels) == 0 || len(k.labels) > 0) && (d.needs == "" || slices.Contains(k.processors, d.needs)) && !k.lacksLastFile(d)
+	return (len(d.settings.RequiredLabels) == 0 || len(k.labels) > 0) && (d.needs == "" || slices.Contains(k.processors, d.needs)) && !k.lacksLastFile(d)
 }
 
 // checkIdle checks that no worker has a free slot while suitable work is waiting. The leader may also grant a busy
@@ -245,7 +245,7 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 		b.checkExecutor(l, &v)
 	}
 	inputs := len(g.Lease.Inputs)
-	for _, t := range g.Lease.Tables {
+	for _, t := range g.Lease.TableOutputs {
 		inputs += len(t.Outputs)
 	}
 	calls := j.StagePlan(r.Stage).GetCalls()
@@ -266,13 +266,13 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	switch {
 	case r.Stage > 0 && g.Lease.Timeout != nil && j.Settings.Limits.GetBatchTimeout() == nil:
 		b.fail("%v has a time limit, but its job has none", r)
-	case j.AwaitsUploads || j.IsPaused || scans(j.Plan, r.Stage) && l.clock().Add(skew) < j.SubmittedAt.Add(j.Settings.Delay.AsDuration()):
+	case j.AwaitsUploads || j.IsPaused || scans(j.Plan, r.Stage) && l.clock().Add(skew) < j.SubmittedAt.Add(j.Settings.StartDelay.AsDuration()):
 		b.fail("%v is leased while its job is uploading, paused or delayed", r)
 	case limit > 0 && running > limit:
 		b.fail("job %d has %d leases, want at most %d", r.Job, running, limit)
 	case s.IsCordoned(g.Worker) || w.IsDraining:
 		b.fail("%s gets a lease while cordoned or draining", g.Worker)
-	case g.Lease.Kind == model.KindDeadLetter && j.BadRecordLimit().None() && !g.Lease.MaySkipInvocations:
+	case g.Lease.Kind == model.KindDeadLetter && j.BadRecordLimit().None() && !g.Lease.ExemptsFailedInvocations:
 		b.fail("%v is to be dead-lettered, but its job allows no bad records", r)
 	case g.Lease.Kind != model.KindMerge && inputs > b.w.params.ledger.MaxOutputsReadPerStage && !isFed(j.Plan, r.Stage):
 		b.fail("%v reads %d outputs, want at most %d", r, inputs, b.w.params.ledger.MaxOutputsReadPerStage)
@@ -293,14 +293,14 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 			b.fail("lease %v is granted twice", m.Fence)
 		case !g.IsSlotSharer && k.machine.IsAttached() && k.machine.UnspentCredit() == 0:
 			b.fail("%s gets a lease without credit", k.name)
-		case len(m.def.settings.Labels) > 0 && len(k.labels) == 0:
+		case len(m.def.settings.RequiredLabels) > 0 && len(k.labels) == 0:
 			b.fail("%s gets a lease of a job whose label it lacks", k.name)
 		}
 		b.ran[m.Fence] = true
 	}
 	for _, a := range r.Acks {
 		o := b.reports[a.Fence]
-		hasResults := o != nil && o.Kind != model.KindExecute && (o.Stop == nil || o.Stop.At > o.Range.From)
+		hasResults := o != nil && o.Kind != model.KindExecute && (o.EarlyStop == nil || o.EarlyStop.Position > o.Range.From)
 		if hasResults && !a.WasRefused && model.IsSuccess(o.Class) && o.Kind != model.KindMerge && o.Kind != model.KindBisect && b.durable.ObsoleteReason(o.Kind, model.RangeFromProto(o.Range)) == "" && o.Fence.RequiredFacts >= b.durable.Job(model.JobID(o.Range.Job)).RequiredFacts {
 			b.fail("%v is acknowledged before it is in the log", o.Range)
 		}
@@ -329,7 +329,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	}
 	again := func(r *run) bool {
 		// The earlier attempt failed because the replaced job's checkpoint was gone.
-		gone := logged != nil && logged.Settings.Replaces != 0 && r.From == 0 && r.class == model.ClassRetryable
+		gone := logged != nil && logged.Settings.ReplacedJob != 0 && r.From == 0 && r.class == model.ClassRetryable
 		// The job was retried since the earlier attempt. Compare with the grant, because the retry may not be in
 		// the log yet.
 		retried := r.fence.RequiredFacts < b.grants[a.Fence].requiredFacts
@@ -337,7 +337,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 			r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
 	}
 	// A failed invocation gets one try on another host, which is its last call too.
-	lastCall := a.LastCall
+	lastCall := a.IsLastCall
 	needless := func(r *run) bool {
 		isExcused := b.preempted[r.fence] || r.missedShuffleServer || lastCall
 		return again(r) && !isExcused && !b.isDueRetry(a, r)
@@ -360,8 +360,8 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	a.run = &run{Range: a.Range, fence: a.Fence, kind: a.Kind, class: model.ClassExpired, hangs: f != nil && f.kind == hangs, began: b.w.now}
 	// The records after the stop get no call, so leave them out of the attempt's range.
 	if a.stop != nil {
-		a.run.To = model.Position(max(a.stop.At, a.stop.FailedTo))
-		a.run.retry = a.stop.Postponed
+		a.run.To = model.Position(max(a.stop.Position, a.stop.FailedTo))
+		a.run.retry = a.stop.PostponedRetry
 	} else if a.returnsFrom > 0 {
 		a.run.To = model.Position(a.returnsFrom)
 	}

@@ -12,7 +12,7 @@ func (b *checker) noteBounds(a *attempt, outputs []*workpb.Output) {
 		b.bounds = map[uint64]uint64{}
 	}
 	for _, o := range outputs {
-		b.bounds[a.attemptID()] = dice(b.bounds[a.attemptID()], uint64(o.Bytes), uint64(o.Count))
+		b.bounds[a.attemptID()] = dice(b.bounds[a.attemptID()], uint64(o.Bytes), uint64(o.BatchCount))
 	}
 }
 

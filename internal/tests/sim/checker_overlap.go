@@ -40,7 +40,7 @@ func mustFollow(p *workpb.Plan, stage, earlier int) bool {
 	if stage == len(p.Stages) || ordered(p.Stages[stage-1]) || ordered(p.Stages[earlier-1]) {
 		return true
 	}
-	return slices.ContainsFunc(readsOf(p, stage), func(r *workpb.Read) bool { return slices.Contains(r.Stages, uint32(earlier)) })
+	return slices.ContainsFunc(readsOf(p, stage), func(r *workpb.StageRead) bool { return slices.Contains(r.Stages, uint32(earlier)) })
 }
 
 // checkOrder checks that a range is done only after the stages that it must follow.

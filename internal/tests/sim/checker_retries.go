@@ -137,7 +137,7 @@ func (m *retryModel) noteEndedLeases(e ledger.Event, d *ledger.Decision) {
 }
 
 func (m *retryModel) noteOutcome(host string, o *workpb.Outcome) {
-	if o.Failure == nil && o.Stop.GetFailure() == nil {
+	if o.Failure == nil && o.EarlyStop.GetFailure() == nil {
 		return
 	}
 	m.hasFailed[host] = true
@@ -145,7 +145,7 @@ func (m *retryModel) noteOutcome(host string, o *workpb.Outcome) {
 		return
 	}
 	m.firstFailure = cmp.Or(m.firstFailure, m.w.now)
-	if !o.Failure.GetFailedInvocation() && o.Stop.GetFailure() == nil {
+	if !o.Failure.GetFailedInvocation() && o.EarlyStop.GetFailure() == nil {
 		return
 	}
 	failed := m.w.checker.failedItems[model.FenceFromProto(o.Fence)]

@@ -24,7 +24,7 @@ func (k *slotWorker) freeBeside(beganBy moment) (slots, gpus int) {
 	for _, item := range k.items {
 		if item.began <= beganBy {
 			slots -= int(item.Slots)
-			gpus -= bits.OnesCount64(item.Gpus)
+			gpus -= bits.OnesCount64(item.GpuMask)
 		}
 	}
 	return slots, gpus

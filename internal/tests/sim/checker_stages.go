@@ -204,7 +204,7 @@ func (b *checker) redoDeadLettered(j *jobModel, committed bool) {
 }
 
 // outputsOf returns the accepted outputs of the stages that r lists.
-func (j *jobModel) outputsOf(r *workpb.Read) (list []piece) {
+func (j *jobModel) outputsOf(r *workpb.StageRead) (list []piece) {
 	for _, n := range r.Stages {
 		list = append(list, j.stages[n-1].between(0, j.stages[n-1].width)...)
 	}

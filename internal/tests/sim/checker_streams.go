@@ -119,7 +119,7 @@ func (l *leader) hadCredit(id model.WorkerID, d *ledger.Decision) bool {
 	k, _ := l.ledger.WorkerView(id, 0)
 	return k.LeaseCredit > 0 || slices.ContainsFunc(d.Orders, func(o ledger.Order) bool {
 		g, ok := o.(ledger.Grant)
-		return ok && g.Worker == id && !g.Lease.SlotSharer
+		return ok && g.Worker == id && !g.Lease.SharesSlot
 	})
 }
 
@@ -137,7 +137,7 @@ func (b *checker) mustKeepSlot(l *leader, j *state.Job, x placement.LeaseView) b
 	for _, other := range l.ledger.State().Jobs {
 		switch s := other.Settings; {
 		case other.Phase.HasEnded():
-		case s.Priority > j.Settings.Priority || model.JobID(s.Replaces) == j.ID:
+		case s.Priority > j.Settings.Priority || model.JobID(s.ReplacedJob) == j.ID:
 			return false
 		case s.User != j.Settings.User:
 			shared = true

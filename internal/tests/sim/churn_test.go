@@ -103,7 +103,7 @@ func (c *churn) join() *jobDef {
 		*size /= byteScale
 	}
 	d := &jobDef{
-		settings: &facts.Settings{Restartable: true}, records: c.size * churnSlots * blocksPerSlot, plan: &workpb.Plan{},
+		settings: &facts.JobSettings{IsRestartable: true}, records: c.size * churnSlots * blocksPerSlot, plan: &workpb.Plan{},
 		padding: blockBytes - len(piece{}.encode()),
 	}
 	join := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: partitions, Output: workpb.OutputKind_OUTPUT_KIND_ARROW}
@@ -112,9 +112,9 @@ func (c *churn) join() *jobDef {
 		d.plan.Fragments = append(d.plan.Fragments, &workpb.Fragment{Unit: workpb.Unit_UNIT_BYTES, Extent: bytes, SizeBytes: bytes})
 		d.plan.Stages = append(d.plan.Stages, &workpb.StagePlan{
 			Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_KEYED,
-			Scan: &workpb.Scan{First: uint32(i), Count: 1}, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BYTES, Size: blockBytes},
+			Scan: &workpb.Scan{First: uint32(i), Count: 1}, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_BYTES, Size: blockBytes},
 		})
-		join.Reads = append(join.Reads, &workpb.Read{Stages: []uint32{uint32(i + 1)}, Mode: workpb.ReadMode_READ_MODE_HASH, Table: table})
+		join.Reads = append(join.Reads, &workpb.StageRead{Stages: []uint32{uint32(i + 1)}, Mode: workpb.ReadMode_READ_MODE_HASH, Table: table})
 	}
 	d.plan.Stages = append(d.plan.Stages, join)
 	d.cost = func(a *attempt) (int64, time.Duration) {
@@ -139,13 +139,13 @@ func (c *churn) join() *jobDef {
 func (c *churn) items() *jobDef {
 	n := 10 * c.size
 	return &jobDef{
-		settings: &facts.Settings{}, records: n, perRecord: time.Second,
+		settings: &facts.JobSettings{}, records: n, perRecord: time.Second,
 		calls: callsDef{slow: slowFrom(0, n, time.Hour)},
 		plan: &workpb.Plan{
 			Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: int64(n)}},
 			Stages: []*workpb.StagePlan{{
 				Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_BYTES, Requires: []string{function},
-				Calls: &workpb.Calls{MayStop: true, Positions: 1, Timed: true}, Invocations: &workpb.Invocations{},
+				Calls: &workpb.CallTraits{MayStop: true, Positions: 1, Timed: true}, Invocations: &workpb.InvocationTraits{},
 			}},
 		},
 	}

@@ -47,10 +47,10 @@ func TestUsersShareEqually(t *testing.T) {
 	for seed := range longtest.Size[uint64](2, 10) {
 		w := saturatedWorld(seed)
 		for _, c := range w.clients {
-			c.def.settings = &facts.Settings{User: "ann", Weight: 1000}
+			c.def.settings = &facts.JobSettings{User: "ann", Weight: 1000}
 		}
 		ben := w.clients[0].def
-		ben.settings = &facts.Settings{User: "ben"}
+		ben.settings = &facts.JobSettings{User: "ben"}
 		w.begin()
 		w.faulty = false
 		w.run(120*time.Second, func() bool { return false })
@@ -80,7 +80,7 @@ func saturatedWorld(seed uint64) *world {
 			passed: none, skipped: none,
 			plan: &workpb.Plan{Fragments: []*workpb.Fragment{{Extent: plenty}}, Stages: []*workpb.StagePlan{{Output: workpb.OutputKind_OUTPUT_KIND_BYTES}}},
 		}
-		d.settings = &facts.Settings{Weight: float64(w.pick(1, 4))}
+		d.settings = &facts.JobSettings{Weight: float64(w.pick(1, 4))}
 		if n == 0 {
 			d.settings.Priority = -1
 		}

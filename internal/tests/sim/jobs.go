@@ -20,7 +20,7 @@ import (
 type jobDef struct {
 	number   int
 	key      string
-	settings *facts.Settings
+	settings *facts.JobSettings
 	planOnly bool
 	plan     *workpb.Plan // the plan, before an attempt gives it a unique name
 
@@ -174,8 +174,8 @@ func (d *jobDef) kills() bool {
 // needs a wider type.
 func (d *jobDef) addMisfit() {
 	roll := dice(uint64(d.number), uint64(d.records), uint64(d.perRecord))
-	d.settings.Restartable = roll%2 == 0 && d.needs == "" && !d.runsUsersCode() && !d.plan.Stages[0].Cut.GetSerial()
-	if d.settings.Restartable && roll/2%4 > 0 {
+	d.settings.IsRestartable = roll%2 == 0 && d.needs == "" && !d.runsUsersCode() && !d.plan.Stages[0].Cut.GetSerial()
+	if d.settings.IsRestartable && roll/2%4 > 0 {
 		d.misfit = 1 + int(roll/8%uint64(d.records))
 	}
 }
@@ -197,7 +197,7 @@ func (w *world) makeSerial(d *jobDef) {
 	d.plan = &workpb.Plan{
 		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: int64(d.records)}},
 		Stages: []*workpb.StagePlan{{
-			Name: "serial", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_ARROW, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
+			Name: "serial", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_ARROW, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
 		}},
 	}
 }
@@ -233,11 +233,11 @@ func (d *jobDef) count() {
 	}
 }
 
-func (w *world) drawAllowance() *facts.Allowance {
+func (w *world) drawAllowance() *facts.BadRecordLimit {
 	if w.chance(0.2) {
-		return &facts.Allowance{Share: one(w, []float64{0.01, 0.1, 0.5})}
+		return &facts.BadRecordLimit{Fraction: one(w, []float64{0.01, 0.1, 0.5})}
 	}
-	return &facts.Allowance{Records: uint64(w.pick(0, one(w, []int{0, 3, 100, 100, 100})))}
+	return &facts.BadRecordLimit{MaxRecords: uint64(w.pick(0, one(w, []int{0, 3, 100, 100, 100})))}
 }
 
 // combiner returns a stage's combine step, or nil if it has none.
@@ -248,10 +248,10 @@ func combiner(has bool) *workpb.Step {
 	return nil
 }
 
-func (w *world) drawSettings() *facts.Settings {
-	s := &facts.Settings{
-		Priority: int32(w.maybeNumber(0.5, -1, 1)), User: one(w, []string{"", "ann", "bob"}), Once: w.chance(0.2),
-		Delay: model.DurationOrNil(w.maybeDuration(0.2, 10*time.Second)), KeepFor: model.DurationOrNil(w.maybeDuration(0.2, 10*time.Minute)),
+func (w *world) drawSettings() *facts.JobSettings {
+	s := &facts.JobSettings{
+		Priority: int32(w.maybeNumber(0.5, -1, 1)), User: one(w, []string{"", "ann", "bob"}), ReadOnce: w.chance(0.2),
+		StartDelay: model.DurationOrNil(w.maybeDuration(0.2, 10*time.Second)), Retention: model.DurationOrNil(w.maybeDuration(0.2, 10*time.Minute)),
 		MaxAttempts: uint32(w.maybeNumber(0.3, 1, 6)), MaxBad: w.drawAllowance(),
 		Limits: &pb.Limits{
 			Deadline:    model.DurationOrNil(w.maybeDuration(0.1, time.Minute)),
@@ -266,7 +266,7 @@ func (w *world) drawSettings() *facts.Settings {
 		s.Weight = 0.1 + 4*w.Float64()
 	}
 	if w.chance(0.1) {
-		s.Labels = map[string]string{"zone": "a"}
+		s.RequiredLabels = map[string]string{"zone": "a"}
 	}
 	return s
 }
@@ -294,7 +294,7 @@ func (w *world) drawFragments(records int) (list []*workpb.Fragment) {
 // drawScan draws a stage that reads files.
 func (w *world) drawScan(d *jobDef) *workpb.StagePlan {
 	s := &workpb.StagePlan{Name: "scan", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_ARROW, Combine: combiner(w.chance(0.5))}
-	s.Cut = &workpb.Cut{
+	s.Cut = &workpb.CutPolicy{
 		Rule:       workpb.CutRule(w.pick(0, 5)),
 		Size:       int64(w.pick(1, 30)),
 		WholeFiles: w.chance(0.1),

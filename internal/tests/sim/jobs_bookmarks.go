@@ -19,8 +19,8 @@ func (w *world) makeIncremental() {
 			continue
 		}
 		d.settings.User = "ann"
-		d.settings.Once = false
-		d.settings.Identity = &workpb.JobIdentity{Output: 1, Bookmark: 1, Incremental: true, Fields: map[string]uint64{"query": uint64(n / 3)}}
+		d.settings.ReadOnce = false
+		d.settings.Identity = &workpb.JobIdentity{OutputHash: 1, BookmarkHash: 1, Incremental: true, OptionHashes: map[string]uint64{"query": uint64(n / 3)}}
 		w.clients = append(w.clients, &client{w: w, def: d})
 		n++
 	}
@@ -30,7 +30,7 @@ func (w *world) makeIncremental() {
 // running or can still be resumed.
 func (b *checker) checkOnlyRun(id model.JobID) {
 	for _, other := range b.durable.Jobs {
-		works := !other.Phase.HasEnded() && other.Settings.Earlier != uint64(id)
+		works := !other.Phase.HasEnded() && other.Settings.ContinuedJob != uint64(id)
 		isOvertaken := other.IsResumable && other.Plan != nil && b.jobs[id].before == nil
 		if other.ID != id && other.IsIncremental() && (works || isOvertaken) {
 			b.fail("job %d runs, but job %d of its bookmark has not ended or was not dropped", id, other.ID)
@@ -43,7 +43,7 @@ func (b *checker) endsWithPartner(job *state.Job) bool {
 	ended := func(id model.JobID) bool {
 		return b.jobs[id] != nil && b.jobs[id].over && b.jobs[id].ended == job.EndedAt
 	}
-	if earlier := model.JobID(job.Settings.Earlier); ended(earlier) {
+	if earlier := model.JobID(job.Settings.ContinuedJob); ended(earlier) {
 		return !b.jobs[earlier].done
 	}
 	return ended(b.jobs[job.ID].continuedBy) && job.Phase == state.PhaseCancelled

@@ -56,15 +56,15 @@ func (w *world) addCalls(d *jobDef) {
 		records = max(records*d.passing/100, 1)
 	}
 	if w.chance(0.8) {
-		s.Cut = &workpb.Cut{}
+		s.Cut = &workpb.CutPolicy{}
 	}
 	s.Requires = append(s.Requires, function)
-	s.Calls = &workpb.Calls{
+	s.Calls = &workpb.CallTraits{
 		MayStop: w.chance(0.85) && s.Cut.Rule != workpb.CutRule_CUT_RULE_ONE, Positions: width * one(w, []int64{1, 1, 3}),
 		Retries: cmp.Or(d.settings.MaxAttempts, 4) - 1, Shared: w.chance(0.4), Timed: !d.hangs(),
 	}
 	if w.chance(0.3) {
-		s.Invocations = &workpb.Invocations{Combined: w.chance(0.5)}
+		s.Invocations = &workpb.InvocationTraits{Combined: w.chance(0.5)}
 	}
 	if s.Calls.Shared {
 		d.settings.Limits.Concurrency = one(w, []uint32{0, 1, 5, 70})
@@ -90,8 +90,8 @@ func (w *world) addOverRecords(d *jobDef) *workpb.StagePlan {
 	scan := d.plan.Stages[0]
 	s := &workpb.StagePlan{
 		Name: "calls", Input: workpb.StageInput_STAGE_INPUT_RECORDS, Output: scan.Output, Combine: combiner(w.chance(0.3)),
-		Cut:   &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: int64(w.pick(1, 30))},
-		Reads: []*workpb.Read{{Stages: []uint32{1}, Mode: workpb.ReadMode_READ_MODE_FORWARD}},
+		Cut:   &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: int64(w.pick(1, 30))},
+		Reads: []*workpb.StageRead{{Stages: []uint32{1}, Mode: workpb.ReadMode_READ_MODE_FORWARD}},
 	}
 	if w.chance(0.3) {
 		limit := int64(w.pick(0, d.records/2))
@@ -111,7 +111,7 @@ func overRecords(p *workpb.Plan, stage int) bool {
 func hasRecords(p *workpb.Plan, stage int) bool { return scans(p, stage) || overRecords(p, stage) }
 
 // calls returns the call settings of an attempt's stage, or nil if the attempt makes no calls.
-func (a *attempt) calls() *workpb.Calls {
+func (a *attempt) calls() *workpb.CallTraits {
 	if a.Kind != model.KindProcess {
 		return nil
 	}
@@ -138,15 +138,15 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 	mayStop := a.calls().MayStop
 	from, to := a.records(k.w)
 	for r := from; r < to && a.stop == nil && a.returnsFrom == 0; r++ {
-		if a.CallFor != nil && took > a.CallFor.AsDuration() {
+		if a.CallStartWindow != nil && took > a.CallStartWindow.AsDuration() {
 			k.w.note("hand back")
-			a.stop = &workpb.Stop{At: a.positionOf(k.w, r)}
+			a.stop = &workpb.EarlyStop{Position: a.positionOf(k.w, r)}
 			break
 		}
 		lasts, bad := k.call(d, r)
 		took += lasts
 		next := min(a.positionOf(k.w, r+1), int64(a.Range.To))
-		if late := a.CallFor.AsDuration() + lateAfter; a.MayReturnRecords && took > late && next < int64(a.Range.To) {
+		if late := a.CallStartWindow.AsDuration() + lateAfter; a.MayReturnRecords && took > late && next < int64(a.Range.To) {
 			a.returnsFrom = next
 			k.later(late, func() { k.returnRecords(a) })
 		}
@@ -155,7 +155,7 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 		if mayStop && (bad || outage || retry != nil) {
 			k.w.note("failed call")
 			d.calls.failed[r] = true
-			a.stop = &workpb.Stop{At: a.positionOf(k.w, r), FailedTo: next, Postponed: retry, Failure: &pb.Failure{Message: "the call fails"}}
+			a.stop = &workpb.EarlyStop{Position: a.positionOf(k.w, r), FailedTo: next, PostponedRetry: retry, Failure: &pb.Failure{Message: "the call fails"}}
 			a.stop.Failure.FailedInvocation = a.hasInvocations()
 			k.noteFailedItem(a, r)
 		}
@@ -183,11 +183,11 @@ func (k *worker) postponed(a *attempt, record int, alwaysFails bool) *workpb.Pos
 	if alwaysFails {
 		failing = a.calls().Retries
 	}
-	if !a.MayPostpone || a.LastCall || a.FirstRetry >= failing {
+	if !a.MayPostponeRetry || a.IsLastCall || a.FirstRetryNumber >= failing {
 		return nil
 	}
 	k.w.note("postponed retry")
-	return &workpb.PostponedRetry{Number: a.FirstRetry + 1, Pause: durationpb.New(k.w.between(0, time.Second))}
+	return &workpb.PostponedRetry{Number: a.FirstRetryNumber + 1, Backoff: durationpb.New(k.w.between(0, time.Second))}
 }
 
 // callOnRecords runs a batch of a stage that makes a call for each record of the scan's output.

@@ -34,7 +34,7 @@ func (w *world) makeGraph(d *jobDef) {
 			s := w.drawScan(d)
 			s.Scan = &workpb.Scan{First: next, Count: min(uint32(w.pick(0, int(files))), files-next)}
 			if w.chance(0.4) {
-				s.Reads = []*workpb.Read{{Stages: []uint32{one(w, readable)}, Table: "table"}}
+				s.Reads = []*workpb.StageRead{{Stages: []uint32{one(w, readable)}, Table: "table"}}
 			}
 			next += s.Scan.Count
 			add(s)
@@ -68,10 +68,10 @@ func (w *world) drawReader(readable []uint32) *workpb.StagePlan {
 		s.Input = workpb.StageInput_STAGE_INPUT_PARTITIONS
 		s.Partitions = one(w, []uint32{1, 3, 16, 64})
 		rule := one(w, []workpb.CutRule{workpb.CutRule_CUT_RULE_LATE, workpb.CutRule_CUT_RULE_LATE, workpb.CutRule_CUT_RULE_BATCHES})
-		s.Cut = &workpb.Cut{Rule: rule, Size: int64(w.pick(1, 8)), LeastBytes: int64(w.maybeNumber(0.3, 1, 200))}
+		s.Cut = &workpb.CutPolicy{Rule: rule, Size: int64(w.pick(1, 8)), LeastBytes: int64(w.maybeNumber(0.3, 1, 200))}
 	}
 	for i := range w.pick(0, 3) {
-		r := &workpb.Read{Mode: workpb.ReadMode(w.pick(0, 4))}
+		r := &workpb.StageRead{Mode: workpb.ReadMode(w.pick(0, 4))}
 		if i > 0 || w.chance(0.2) {
 			r.Table = fmt.Sprint("table-", i)
 		}
@@ -131,11 +131,11 @@ func scans(p *workpb.Plan, stage int) bool {
 
 // readsOf returns the reads that describe a stage's inputs. A stage that lists no reads and scans no files reads
 // the previous stage.
-func readsOf(p *workpb.Plan, stage int) []*workpb.Read {
+func readsOf(p *workpb.Plan, stage int) []*workpb.StageRead {
 	if reads := p.Stages[stage-1].Reads; len(reads) > 0 || scans(p, stage) {
 		return reads
 	}
-	return []*workpb.Read{{Stages: []uint32{uint32(stage - 1)}}}
+	return []*workpb.StageRead{{Stages: []uint32{uint32(stage - 1)}}}
 }
 
 // startOf returns the position at which a file starts, counted from the start of the plan's first file.

@@ -44,8 +44,8 @@ func (w *world) addClient(d *jobDef) *client {
 func (w *world) addItems(kind itemKind, items, retries int, each time.Duration) *jobDef {
 	s := &workpb.StagePlan{
 		Name: "items", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_ARROW,
-		Requires: []string{function}, Cut: &workpb.Cut{}, Invocations: &workpb.Invocations{},
-		Calls: &workpb.Calls{MayStop: true, Positions: 1, Timed: true, Retries: uint32(max(retries, 0))},
+		Requires: []string{function}, Cut: &workpb.CutPolicy{}, Invocations: &workpb.InvocationTraits{},
+		Calls: &workpb.CallTraits{MayStop: true, Positions: 1, Timed: true, Retries: uint32(max(retries, 0))},
 	}
 	switch kind {
 	case functionCalls:
@@ -56,14 +56,14 @@ func (w *world) addItems(kind itemKind, items, retries int, each time.Duration) 
 	case programPerFile:
 		s.Calls = nil
 		s.Invocations.OfItems = true
-		s.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true}
+		s.Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true}
 	case unstoppableBatch:
 		s.Calls.MayStop = false
-		s.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 3, Seen: true}
+		s.Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 3, Seen: true}
 	}
 	d := &jobDef{
 		items: kind, records: items, passing: 100, perRecord: each, submitAt: 10 * time.Second,
-		settings: &facts.Settings{MaxAttempts: uint32(retries + 1), Limits: &pb.Limits{}},
+		settings: &facts.JobSettings{MaxAttempts: uint32(retries + 1), Limits: &pb.Limits{}},
 		calls:    callsDef{bad: map[int]bool{}, failed: map[int]bool{}, skipped: map[uint64]int{}},
 		plan: &workpb.Plan{
 			Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: int64(items)}},
@@ -88,7 +88,7 @@ func (w *world) drawItems() {
 	}
 	// Skipped invocations are simulated only for jobs without --max-bad.
 	if kind != unstoppableBatch && w.chance(0.4) {
-		d.settings.MaxBad = &facts.Allowance{Records: uint64(one(w, []int{2, 100, 100}))}
+		d.settings.MaxBad = &facts.BadRecordLimit{MaxRecords: uint64(one(w, []int{2, 100, 100}))}
 	}
 	if w.chance(0.1) {
 		d.flaws = []flaw{{w.IntN(d.records), kills}}
@@ -118,7 +118,7 @@ func (k *worker) runWholeBatch(a *attempt) (total time.Duration) {
 			continue
 		}
 		d.calls.failed[r] = true
-		maySkip := d.items == unstoppableBatch && a.MaySkipInvocations && (hasSuccess || !a.TriesElsewhere)
+		maySkip := d.items == unstoppableBatch && a.ExemptsFailedInvocations && (hasSuccess || !a.RetriesOnOtherHost)
 		if !maySkip {
 			a.failedInvocation = true
 			k.noteFailedItem(a, r)
@@ -133,8 +133,8 @@ func (k *worker) runWholeBatch(a *attempt) (total time.Duration) {
 // noteFailedItem records how often a real worker would have started the item at which an attempt fails.
 func (k *worker) noteFailedItem(a *attempt, record int) {
 	starts := 1
-	if !a.LastCall && a.stop.GetPostponed() == nil {
-		starts += int(a.calls().GetRetries() - a.FirstRetry)
+	if !a.IsLastCall && a.stop.GetPostponedRetry() == nil {
+		starts += int(a.calls().GetRetries() - a.FirstRetryNumber)
 	}
 	k.w.checker.failedItems[a.Fence] = failedItem{record, starts}
 }

@@ -23,7 +23,7 @@ func (w *world) makeLarge(d *jobDef) {
 	s := d.settings
 	if w.chance(0.2) {
 		sum := sha256.Sum256([]byte(d.key))
-		s.Overflow = &facts.StoredSpec{ObjectBytes: 1 << 20, Sha256: sum[:], StageBytes: int64(w.pick(0, 1<<20))}
+		s.SpecOverflow = &facts.StoredSpec{ObjectBytes: 1 << 20, Sha256: sum[:], StageBytes: int64(w.pick(0, 1<<20))}
 	}
 	d.listed = !d.plan.Stages[0].Cut.GetSerial() && w.chance(0.2)
 	if !w.chance(0.2) {
@@ -34,19 +34,19 @@ func (w *world) makeLarge(d *jobDef) {
 		func() { s.Weight = one(w, []float64{jobspec.MinWeight, jobspec.MaxWeight}) },
 		func() {
 			s.Limits.Deadline = model.DurationOrNil(math.MaxInt64)
-			s.KeepFor = model.DurationOrNil(math.MaxInt64)
+			s.Retention = model.DurationOrNil(math.MaxInt64)
 		},
 		func() {
 			s.Limits.RetryBudget = math.MaxInt64
 			s.Limits.Concurrency = math.MaxUint32
 		},
-		func() { s.MaxBad = &facts.Allowance{Records: math.MaxUint64} },
+		func() { s.MaxBad = &facts.BadRecordLimit{MaxRecords: math.MaxUint64} },
 	})()
 }
 
 // specName returns the name of a job's stored spec.
 func specName(id model.JobID, d *jobDef) string {
-	return output.OverflowName(jobName(id), d.settings.Overflow.Sha256)
+	return output.OverflowName(jobName(id), d.settings.SpecOverflow.Sha256)
 }
 
 // storeList moves a plan's fragments into a file list, as a planning worker does.
@@ -100,7 +100,7 @@ func (b *checker) checkStored() {
 		if j.Phase.HasEnded() && !j.CanReopen() {
 			continue
 		}
-		if d := b.jobs[j.ID].def; d.settings.Overflow != nil && !j.AwaitsUploads && b.w.store.outputs[specName(j.ID, d)] == nil {
+		if d := b.jobs[j.ID].def; d.settings.SpecOverflow != nil && !j.AwaitsUploads && b.w.store.outputs[specName(j.ID, d)] == nil {
 			b.fail("job %d needs its stored spec, which is gone", j.ID)
 		}
 		if j.Plan != nil && j.Plan.FileList != nil && b.w.store.outputs[j.Plan.FileList.Object] == nil {

@@ -49,14 +49,14 @@ type jobStep struct {
 }
 
 // stepOf returns 1 for a stage that has its own limits, and otherwise 0.
-func stepOf(s *facts.Settings, stage int) uint32 {
+func stepOf(s *facts.JobSettings, stage int) uint32 {
 	if stage != 1 {
 		return 0
 	}
 	return uint32(len(s.StepLimits))
 }
 
-func rateOf(s *facts.Settings, step uint32) *pb.Rate {
+func rateOf(s *facts.JobSettings, step uint32) *pb.Rate {
 	if step > 0 {
 		return s.StepLimits[0].Rate
 	}
@@ -103,14 +103,14 @@ func (b *checker) checkGPUs(l *leader, g ledger.Grant) {
 		}
 		return b.w.defOf(l.ledger.State().Job(r.Job).EncodedSpec).milliGPUs
 	}
-	b.gpus[model.FenceFromProto(g.Lease.Fence)] = g.Lease.Gpus
+	b.gpus[model.FenceFromProto(g.Lease.Fence)] = g.Lease.GpuMask
 	w, _ := l.ledger.WorkerView(g.Worker, 0)
 	own := need(g.Lease.Kind, model.RangeFromProto(g.Lease.Range))
-	if bits.OnesCount64(g.Lease.Gpus) != int(own+999)/1000 || g.Lease.Gpus>>w.GPUs != 0 {
-		b.fail("%v needs %d thousandths of a GPU, and gets the set %b of %d", g.Lease.Range, own, g.Lease.Gpus, w.GPUs)
+	if bits.OnesCount64(g.Lease.GpuMask) != int(own+999)/1000 || g.Lease.GpuMask>>w.GPUs != 0 {
+		b.fail("%v needs %d thousandths of a GPU, and gets the set %b of %d", g.Lease.Range, own, g.Lease.GpuMask, w.GPUs)
 	}
 	for gpu := range mostGPUs {
-		if g.Lease.Gpus>>gpu&1 == 0 || g.Lease.SlotSharer {
+		if g.Lease.GpuMask>>gpu&1 == 0 || g.Lease.SharesSlot {
 			continue
 		}
 		used := uint32(0)

@@ -22,7 +22,7 @@ func (w *world) makePipelines() {
 		scan.Feeds = true
 		scan.PrefixLimit = nil
 		calls.Invocations = nil
-		calls.Cut = &workpb.Cut{}
+		calls.Cut = &workpb.CutPolicy{}
 		if w.chance(0.5) {
 			calls.Steps = []*workpb.Step{{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{}}}}
 		}
@@ -31,7 +31,7 @@ func (w *world) makePipelines() {
 			middle.Feeds = true
 			middle.PrefixLimit = nil
 			middle.Output = scan.Output
-			calls.Reads = []*workpb.Read{{Stages: []uint32{2}, Mode: workpb.ReadMode_READ_MODE_FORWARD}}
+			calls.Reads = []*workpb.StageRead{{Stages: []uint32{2}, Mode: workpb.ReadMode_READ_MODE_FORWARD}}
 			p.Stages = slices.Insert(p.Stages, 1, middle)
 			// A slow record is now slow in both stages, so halve its time.
 			for record := range c.def.calls.slow {

@@ -26,7 +26,7 @@ func (b *checker) nextRound(j *jobModel, f *facts.RangeDone) bool {
 	step := model.RepeatStep(j.plan.Stages[f.Range.Stage-1])
 	rounds := j.stages[step.Last-1].rounds + 1
 	result := j.stages[step.After-1]
-	if f.Last || rounds == step.MaxRounds {
+	if f.IsLast || rounds == step.MaxRounds {
 		return false
 	}
 	b.w.note("round")
@@ -39,7 +39,7 @@ func (b *checker) nextRound(j *jobModel, f *facts.RangeDone) bool {
 // nextRoundReads reports whether another round of an iteration would need a stage's outputs.
 func (j *jobModel) nextRoundReads(stage int) bool {
 	from := uint32(stage)
-	reads := func(r *workpb.Read) bool { return slices.Contains(r.Stages, from) }
+	reads := func(r *workpb.StageRead) bool { return slices.Contains(r.Stages, from) }
 	for i, s := range j.plan.Stages {
 		step := model.RepeatStep(s)
 		if step == nil || j.stages[i].complete() {

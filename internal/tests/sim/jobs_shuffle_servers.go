@@ -31,10 +31,10 @@ func (w *world) makeShuffleServers() {
 	w.params.large = 1
 	w.params.ledger.LargeStageBytes = 0
 	for n, c := range w.clients {
-		for !c.def.settings.Restartable || !slices.ContainsFunc(c.def.plan.Stages, model.HasKeyedOutput) || len(c.def.flaws) > 0 {
+		for !c.def.settings.IsRestartable || !slices.ContainsFunc(c.def.plan.Stages, model.HasKeyedOutput) || len(c.def.flaws) > 0 {
 			c.def = w.drawJob(n)
 		}
-		c.def.settings.Once = c.def.settings.Once || w.chance(0.5)
+		c.def.settings.ReadOnce = c.def.settings.ReadOnce || w.chance(0.5)
 	}
 	for len(w.workers) < 5 { // so that partners remain after a loss
 		w.addWorker(2)
@@ -222,7 +222,7 @@ func (k *worker) canFetch(object string, server *workpb.ShuffleServer) bool {
 // goes into Outcome.unreachable_shuffle_servers.
 func (k *worker) missedShuffleServers(a *attempt) (missed []string) {
 	inputs := a.Inputs
-	for _, table := range a.Tables {
+	for _, table := range a.TableOutputs {
 		inputs = slices.Concat(inputs, table.Outputs)
 	}
 	for _, o := range inputs {
@@ -333,7 +333,7 @@ func (b *checker) checkHeld(j *jobModel, f *facts.RangeDone) {
 	if f.Output.Partner == nil {
 		b.fail("%v is accepted with a single copy", model.RangeFromProto(f.Range))
 	}
-	if j.lostShuffleServers >= 2 || j.before != nil || !j.def.settings.Restartable {
+	if j.lostShuffleServers >= 2 || j.before != nil || !j.def.settings.IsRestartable {
 		b.fail("%v is held, but its job can't start again", model.RangeFromProto(f.Range))
 	}
 	j.stages[f.Range.Stage-1].held = true
@@ -352,7 +352,7 @@ func (j *jobModel) needsHeld() bool {
 	for n := first; n >= 0 && n < len(j.stages); n++ {
 		isHeld := func(stage uint32) bool { return j.stages[stage-1].held }
 		if j.stages[n].held ||
-			slices.ContainsFunc(readsOf(j.plan, n+1), func(r *workpb.Read) bool { return slices.ContainsFunc(r.Stages, isHeld) }) {
+			slices.ContainsFunc(readsOf(j.plan, n+1), func(r *workpb.StageRead) bool { return slices.ContainsFunc(r.Stages, isHeld) }) {
 			return true
 		}
 	}

@@ -36,7 +36,7 @@ func exchange(t *testing.T, bytes int64, slots int) (cost exchangeCost) {
 		c.step(ledger.WorkerAttached{Hello: workers.Hello{ID: id, Session: 1, Incarnation: 1, Slots: 1}})
 		c.step(ledger.CreditGranted{Worker: id, Session: 1, Leases: 1})
 	}
-	c.step(ledger.JobSubmitted{Settings: &facts.Settings{}})
+	c.step(ledger.JobSubmitted{Settings: &facts.JobSettings{}})
 	for n := 0; !c.over; n++ {
 		g := c.granted[0]
 		c.granted[0], c.granted = ledger.Grant{}, c.granted[1:]
@@ -55,7 +55,7 @@ func exchange(t *testing.T, bytes int64, slots int) (cost exchangeCost) {
 		default:
 			cost.consumers++
 		}
-		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_KEYED, Bytes: size, Count: 1, Object: output.Name(x.Range, x.Fence)}
+		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_KEYED, Bytes: size, BatchCount: 1, Object: output.Name(x.Range, x.Fence)}
 		o.Elapsed = durationpb.New(time.Duration(float64(size) / bytesPerSecond * float64(time.Second)))
 		c.step(ledger.OutcomesReported{Worker: g.Worker, Session: 1, Outcomes: []*workpb.Outcome{o}})
 		c.step(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1})
@@ -71,12 +71,12 @@ func exchange(t *testing.T, bytes int64, slots int) (cost exchangeCost) {
 }
 
 func exchangePlan(bytes int64) *workpb.Plan {
-	read := &workpb.Read{Stages: []uint32{1}, Mode: workpb.ReadMode_READ_MODE_HASH}
+	read := &workpb.StageRead{Stages: []uint32{1}, Mode: workpb.ReadMode_READ_MODE_HASH}
 	return &workpb.Plan{
 		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_BYTES, Extent: bytes, SizeBytes: bytes}},
 		Stages: []*workpb.StagePlan{
 			{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_KEYED},
-			{Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 1 << 14, Reads: []*workpb.Read{read}},
+			{Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 1 << 14, Reads: []*workpb.StageRead{read}},
 		},
 	}
 }

@@ -64,8 +64,8 @@ func (c *client) submit() {
 		e.Uploads = c.spec()
 	}
 	if old := c.w.checker.durable.Job(c.replaces()); old != nil {
-		e.Settings.Replaces = uint64(old.ID)
-		e.Settings.Writer = cmp.Or(old.Settings.Writer, uint64(old.ID))
+		e.Settings.ReplacedJob = uint64(old.ID)
+		e.Settings.WriterJob = cmp.Or(old.Settings.WriterJob, uint64(old.ID))
 	}
 	c.request(e, c.submitted)
 }
@@ -87,7 +87,7 @@ func (c *client) uploads() bool { return c.def.number%4 == 3 }
 // uploaded reports that the job's uploads are complete, which starts the job. If the spec has an overflow, it
 // first writes the spec to the store, as the coordinator does.
 func (c *client) uploaded() {
-	if c.def.settings.Overflow != nil {
+	if c.def.settings.SpecOverflow != nil {
 		c.w.store.outputs[specName(c.id, c.def)] = c.spec()
 	}
 	c.request(ledger.FilesUploaded{Job: c.id}, c.checkFound)
@@ -97,7 +97,7 @@ func (c *client) submitted(a ledger.Response) {
 	switch a.Code {
 	case ledger.ResponseOK:
 	case ledger.ResponseTooManyPinnedJobs:
-		c.def.settings.KeepFor = nil
+		c.def.settings.Retention = nil
 		fallthrough
 	case ledger.ResponseLimitReached, ledger.ResponseBookmarkInUse:
 		c.w.after(c.w.between(time.Second, 5*time.Second), c.submit)
@@ -120,7 +120,7 @@ func (c *client) submitted(a ledger.Response) {
 		return
 	}
 	c.w.trace("client %d has job %d", c.def.number, c.id)
-	if c.uploads() || c.def.settings.Overflow != nil {
+	if c.uploads() || c.def.settings.SpecOverflow != nil {
 		c.w.after(c.w.between(0, 10*time.Second), c.uploaded)
 	}
 	if at := c.def.cancelAt; at > 0 {
@@ -156,7 +156,7 @@ func (c *client) poll() {
 		if j := leader.leader.ledger.State().Job(c.id); j == nil {
 			leader.whenDurable(func() { c.w.checker.checkForgotten(c) })
 		} else {
-			if j.Settings.Once && j.ResultReadPosition < c.readTo {
+			if j.Settings.ReadOnce && j.ResultReadPosition < c.readTo {
 				// Repeat the report of how far the client has read, because an earlier leader may have lost it.
 				leader.step(ledger.ResultConsumed{Job: c.id, To: c.readTo})
 			}
@@ -174,7 +174,7 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 	from := c.readTo
 	to := c.readTo
 	var list []piece
-	if g := j.ResultStage(); g != nil && (j.Phase == state.PhaseDone || j.Settings.Once) && !j.MayLoseResult() {
+	if g := j.ResultStage(); g != nil && (j.Phase == state.PhaseDone || j.Settings.ReadOnce) && !j.MayLoseResult() {
 		for _, x := range g.DoneRanges.List {
 			if x.From > to {
 				break
@@ -253,14 +253,14 @@ func (c *client) retry(j *state.Job) {
 		s.Limits.Deadline = nil
 		s.Limits.RetryBudget = 0
 		if w.chance(0.5) && c.def.items != unstoppableBatch {
-			s.MaxBad = &facts.Allowance{Records: uint64(c.def.records)}
+			s.MaxBad = &facts.BadRecordLimit{MaxRecords: uint64(c.def.records)}
 		}
-		e.Revision = &facts.Revision{
-			Settings:  s,
-			Spec:      j.EncodedSpec,
-			Uploads:   j.EncodedUploads,
-			Uploading: j.AwaitsUploads || w.chance(0.3),
-			Retries:   new(cmp.Or(s.MaxAttempts, 4) - 1),
+		e.Revision = &facts.JobRevision{
+			Settings:      s,
+			Spec:          j.EncodedSpec,
+			Uploads:       j.EncodedUploads,
+			AwaitsUploads: j.AwaitsUploads || w.chance(0.3),
+			Retries:       new(cmp.Or(s.MaxAttempts, 4) - 1),
 		}
 		// A program's default is no retries, so keep the number in the plan.
 		if c.def.items != 0 {

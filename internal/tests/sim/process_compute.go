@@ -25,7 +25,7 @@ func (a *attempt) start() model.Position {
 func (a *attempt) records(w *world) (from, to int) {
 	end := a.Range.To
 	if a.stop != nil {
-		end = model.Position(a.stop.At)
+		end = model.Position(a.stop.Position)
 	} else if a.returnsFrom > 0 {
 		end = model.Position(a.returnsFrom)
 	}
@@ -148,7 +148,7 @@ func (k *worker) bisect(a *attempt) *workpb.Outcome {
 	}
 	for _, record := range cuts {
 		if at := a.positionOf(k.w, record); at > int64(a.Range.From) && at < int64(a.Range.To) && record > from && record < to {
-			o.Cuts = append(o.Cuts, at)
+			o.SplitPoints = append(o.SplitPoints, at)
 		}
 	}
 	return o
@@ -172,7 +172,7 @@ func (k *worker) deadLetter(a *attempt) *workpb.Outcome {
 // addDeadLetters adds dead letters to an outcome.
 func (k *worker) addDeadLetters(a *attempt, o *workpb.Outcome, from, to int) {
 	p := piece{From: uint32(from), To: uint32(to), Attempt: a.attemptID()}
-	o.Letters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: o.Counters.GetRecordsSkipped(), Data: p.encode()}
+	o.DeadLetters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: o.Counters.GetRecordsSkipped(), InlineData: p.encode()}
 }
 
 // attemptID encodes the lease's term and number.
@@ -201,7 +201,7 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 			o.Failure.Widenings = []*pb.Widening{{Wider: "wider"}}
 		}
 		return o
-	case uint64(bad) > a.MaySkip:
+	case uint64(bad) > a.DeadLetterBudget:
 		return failure(model.ClassFatal, "too many bad records")
 	}
 	if f := d.flawIn(from, to); f != nil && (f.kind != needsMemory || a.Slots < 2) {
@@ -239,7 +239,7 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 		}
 		read = sumOf(before)
 	}
-	o.Last = d.ends > 0 && to == d.ends
+	o.IsLast = d.ends > 0 && to == d.ends
 	k.output(a, o, []piece{{Read: read, From: uint32(from), To: uint32(to), Attempt: a.attemptID(), Padding: uint64(d.padding)}})
 	return o
 }
@@ -261,7 +261,7 @@ func (k *worker) read(a *attempt, outputs []*workpb.Output) (all []piece, _ bool
 // jobModel.inputHash. It also reports whether all outputs exist.
 func (k *worker) readInputs(a *attempt) (uint64, bool) {
 	h := stageHash(a.plan, a.Range.Stage)
-	tables := a.Tables
+	tables := a.TableOutputs
 	var inputs [][]piece
 	for _, r := range readsOf(a.plan, a.Range.Stage) {
 		outputs := a.Inputs
@@ -307,7 +307,7 @@ func (k *worker) collect(a *attempt) *workpb.Outcome {
 	}
 	o := &workpb.Outcome{Class: model.ClassDone}
 	if s := a.plan.Stages[a.Range.Stage-1]; model.RepeatStep(s) != nil {
-		o.Last = k.w.chance(0.2)
+		o.IsLast = k.w.chance(0.2)
 	} else if s.Replans {
 		o.Plan = k.w.drawTail(a)
 	}
@@ -342,7 +342,7 @@ func (k *worker) output(a *attempt, o *workpb.Outcome, list []piece) {
 		out.ObjectBytes = int64(len(data))
 		k.save(a, out, data)
 	} else {
-		out.Data = data
+		out.InlineData = data
 	}
 	o.Output = out
 }

@@ -226,7 +226,7 @@ func (l *leader) grant(g ledger.Grant) {
 	j := l.ledger.State().Job(r.Job)
 	m := work{g.Lease, model.FenceFromProto(g.Lease.Fence), r, l.w.defOf(j.EncodedSpec), l.w.unlisted(j.Plan), j.TypeWideningFailure != nil}
 	l.send(g.Worker, g.Session, session.Response{
-		Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), IsSlotSharer: m.SlotSharer, Payload: m}},
+		Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), IsSlotSharer: m.SharesSlot, Payload: m}},
 	})
 }
 

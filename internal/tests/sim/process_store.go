@@ -128,7 +128,7 @@ func (s *store) drop(prefix string) {
 // read returns the pieces of an output, and whether it exists.
 func (s *store) read(o *workpb.Output) ([]piece, bool) {
 	if o.GetObject() == "" {
-		return decodePieces(o.GetData()), true
+		return decodePieces(o.GetInlineData()), true
 	}
 	b, exists := s.outputs[o.Object]
 	// The output was written to a worker. missedShuffleServers decides whether that worker can be reached.

@@ -55,9 +55,9 @@ type worker struct {
 type attempt struct {
 	work
 	killed           bool
-	revoked          bool         // it is about to be killed
-	stop             *workpb.Stop // set if its calls end early
-	failedInvocation bool         // a failed invocation fails the whole batch
+	revoked          bool              // it is about to be killed
+	stop             *workpb.EarlyStop // set if its calls end early
+	failedInvocation bool              // a failed invocation fails the whole batch
 	// returnsFrom is the position from which the attempt gives up its range once a slow call makes it overdue, or 0.
 	returnsFrom int64
 	run         *run
@@ -248,9 +248,9 @@ func (l *link) receive(m session.Message) {
 		for _, h := range m.Attach.Leases {
 			x := h.Lease.Payload.(work)
 			hello.Leases = append(hello.Leases,
-				&workpb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Gpus: x.Gpus,
-					SlotSharer:   x.SlotSharer,
-					Started:      h.HasStarted,
+				&workpb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, GpuMask: x.GpuMask,
+					SharesSlot:   x.SharesSlot,
+					HasStarted:   h.HasStarted,
 					ReturnedFrom: k.returnedFrom[x.Fence]})
 		}
 		c.step(hello)
@@ -258,9 +258,9 @@ func (l *link) receive(m session.Message) {
 	if l.leader.links[k.id] != l {
 		return
 	}
-	request := &workpb.SessionRequest{Drain: m.IsDraining}
+	request := &workpb.SessionRequest{IsDraining: m.IsDraining}
 	if m.Credit > 0 {
-		request.Credit = &workpb.Credit{Leases: uint32(m.Credit), Ahead: durationpb.New(m.MaxPrefetchDuration)}
+		request.Credit = &workpb.Credit{Leases: uint32(m.Credit), MaxPrefetchDuration: durationpb.New(m.MaxPrefetchDuration)}
 	}
 	for _, o := range m.Outcomes {
 		request.Outcomes = append(request.Outcomes, outcomeOf(o))
@@ -299,7 +299,7 @@ func (k *worker) launch(a *attempt) {
 		default:
 			o := k.compute(a)
 			if model.IsSuccess(o.Class) {
-				o.Stop = a.stop
+				o.EarlyStop = a.stop
 				o.UnreachablePartner = a.unreachablePartner
 				k.returnedFrom[a.Fence] = a.returnsFrom
 			}
@@ -344,13 +344,13 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 		a.run.missedShuffleServer = o.UnreachableShuffleServers != nil
 	}
 	// A failure counts against the attempt's whole range, even if the attempt would have stopped early.
-	if failing(o.Class) && o.Stop == nil {
+	if failing(o.Class) && o.EarlyStop == nil {
 		a.run.To = model.Position(model.RetainedRange(o.Range, o.ReturnedFrom).To)
 	}
-	if o.Stop != nil {
-		k.returnedFrom[a.Fence] = max(o.Stop.At, o.Stop.FailedTo)
+	if o.EarlyStop != nil {
+		k.returnedFrom[a.Fence] = max(o.EarlyStop.Position, o.EarlyStop.FailedTo)
 	}
-	k.step(session.LeaseFinished{Fence: fence(a.Fence), Result: o, ResultBytes: int64(len(o.Output.GetData()))})
+	k.step(session.LeaseFinished{Fence: fence(a.Fence), Result: o, ResultBytes: int64(len(o.Output.GetInlineData()))})
 }
 
 // gossip spreads a state of the worker, such as ALIVE or DEAD. It does nothing for the worker inside the

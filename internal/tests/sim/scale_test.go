@@ -70,7 +70,7 @@ func (c *largeFleet) report(p *workpb.Plan) {
 	if g.Lease.Kind == model.KindPlan {
 		o.Plan = p
 	} else {
-		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 10, Records: 1, Count: 1, Data: make([]byte, 20)}
+		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 10, Records: 1, BatchCount: 1, InlineData: make([]byte, 20)}
 		c.done++
 	}
 	c.step(ledger.OutcomesReported{Worker: g.Worker, Session: g.Session, Outcomes: []*workpb.Outcome{o}})
@@ -99,11 +99,11 @@ func TestScale(t *testing.T) {
 	}
 	batches := cmp.Or(*batchCount, longtest.Size(40_000, 100_000))
 	each := int64(batches / fragments)
-	p := &workpb.Plan{Stages: []*workpb.StagePlan{{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES}}}
+	p := &workpb.Plan{Stages: []*workpb.StagePlan{{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES}}}
 	for range fragments {
 		p.Fragments = append(p.Fragments, &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: each})
 	}
-	c.step(ledger.JobSubmitted{Settings: &facts.Settings{}})
+	c.step(ledger.JobSubmitted{Settings: &facts.JobSettings{}})
 	most := 0
 	for next := 0; !c.over; {
 		if len(c.granted) == 0 {

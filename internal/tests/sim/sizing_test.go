@@ -77,14 +77,14 @@ func (j sizingJob) plan() *workpb.Plan {
 		input.Cuts = append(input.Cuts, at)
 	}
 
-	stage := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.Cut{}}
+	stage := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.CutPolicy{}}
 	if j.batchSize > 0 {
-		stage.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: j.batchSize}
+		stage.Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: j.batchSize}
 	}
 	if j.kind != query {
 		python := &workpb.PythonStep{Options: &pb.PythonOptions{Batches: j.kind == batchFunction}}
 		stage.Steps = []*workpb.Step{{JobStage: 1, Processor: &workpb.Step_Python{Python: python}}}
-		stage.Calls = &workpb.Calls{MayStop: true, Timed: true, Positions: 1}
+		stage.Calls = &workpb.CallTraits{MayStop: true, Timed: true, Positions: 1}
 		stage.Requires = []string{function}
 	}
 	return &workpb.Plan{Fragments: []*workpb.Fragment{input}, Stages: []*workpb.StagePlan{stage}}
@@ -119,7 +119,7 @@ func (j sizingJob) run(maxSeconds float64) *sizingRun {
 		r.step(ledger.CreditGranted{Worker: hello.ID, Session: 1, Leases: hello.Slots})
 	}
 	limits := &pb.Limits{Concurrency: uint32(j.slots), BatchTimeout: durationpb.New(j.timeout)}
-	r.step(ledger.JobSubmitted{Settings: &facts.Settings{Limits: limits}})
+	r.step(ledger.JobSubmitted{Settings: &facts.JobSettings{Limits: limits}})
 	r.world.run(time.Duration(maxSeconds*1e9), func() bool { return r.isDone })
 	return r
 }
@@ -178,10 +178,10 @@ func (r *sizingRun) process(grant ledger.Grant, outcome *workpb.Outcome) {
 	records := outcome.Range.To - from
 	cost := r.cost(int(grant.Worker[0]-'0'), float64(from)/float64(r.records))
 	noise := math.Exp(r.noise * r.world.NormFloat64())
-	if callFor := grant.Lease.CallFor; callFor != nil && r.kind == recordFunction {
+	if callFor := grant.Lease.CallStartWindow; callFor != nil && r.kind == recordFunction {
 		if calls := 1 + int64(callFor.AsDuration().Seconds()/cost.perRecord/noise); calls < records {
 			records = calls
-			outcome.Stop = &workpb.Stop{At: from + calls}
+			outcome.EarlyStop = &workpb.EarlyStop{Position: from + calls}
 		}
 	}
 
@@ -197,8 +197,8 @@ func (r *sizingRun) processEachRecord(lease *workpb.Lease, outcome *workpb.Outco
 	seconds := 0.0
 	at := lease.Range.From
 	for ; at < lease.Range.To; at++ {
-		if r.kind == recordFunction && seconds > lease.CallFor.AsDuration().Seconds() {
-			outcome.Stop = &workpb.Stop{At: at}
+		if r.kind == recordFunction && seconds > lease.CallStartWindow.AsDuration().Seconds() {
+			outcome.EarlyStop = &workpb.EarlyStop{Position: at}
 			break
 		}
 		seconds += r.drawRecord(r.world)

@@ -47,11 +47,11 @@ func runWithSlowWorker(seed uint64, workers int) (took time.Duration, repeated f
 	records := w.pick(1000, 50_000)
 	none := make([]int, records+1)
 	d := &jobDef{
-		key: "one", settings: &facts.Settings{}, submitAt: 3 * time.Second, records: records, passed: none, skipped: none, perRecord: w.between(time.Millisecond, 10*time.Millisecond),
+		key: "one", settings: &facts.JobSettings{}, submitAt: 3 * time.Second, records: records, passed: none, skipped: none, perRecord: w.between(time.Millisecond, 10*time.Millisecond),
 		plan: &workpb.Plan{Fragments: []*workpb.Fragment{{Extent: int64(records), SizeBytes: int64(records)}}, Stages: []*workpb.StagePlan{{Output: workpb.OutputKind_OUTPUT_KIND_BYTES}}},
 	}
 	if w.chance(0.3) {
-		d.plan.Stages[0].Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: int64(w.pick(8*slots, 200))}
+		d.plan.Stages[0].Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: int64(w.pick(8*slots, 200))}
 	}
 	if w.chance(0.5) {
 		d.plan.Stages = append(d.plan.Stages, &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_BYTES})

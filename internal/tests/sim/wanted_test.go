@@ -18,7 +18,7 @@ func TestWantedSlotsConverge(t *testing.T) {
 		w := saturatedWorld(seed)
 		w.clients = w.clients[:1]
 		d := w.clients[0].def
-		d.settings = &facts.Settings{FinishBy: int64(w.coordinators[0].clock().Add(end))}
+		d.settings = &facts.JobSettings{FinishBy: int64(w.coordinators[0].clock().Add(end))}
 		d.perRecord = w.between(5*time.Millisecond, 20*time.Millisecond)
 		w.workers = w.workers[:0]
 		grow := func() {

@@ -18,7 +18,7 @@ func (b *checker) crashed(k *worker) {
 
 // checkCrash checks that a worker's crash is blamed only on a job that can crash workers.
 func (b *checker) checkCrash(id model.JobID, f *facts.RangeCrashed) {
-	if !f.Alone {
+	if !f.WasIsolated {
 		return
 	}
 	j := b.jobs[id]

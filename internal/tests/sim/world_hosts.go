@@ -103,7 +103,7 @@ func (w *world) drawHostFaults() (f hostFaults) {
 func (w *world) addStreamHost() {
 	k := w.addHost(1)
 	k.labels = map[string]string{"runs": "stream"}
-	d := &jobDef{settings: &facts.Settings{Labels: k.labels, Limits: &pb.Limits{}}, endless: true}
+	d := &jobDef{settings: &facts.JobSettings{RequiredLabels: k.labels, Limits: &pb.Limits{}}, endless: true}
 	w.makeSerial(d)
 	d.ends = 0
 	d.records = 5000

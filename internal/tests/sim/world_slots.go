@@ -112,7 +112,7 @@ func (s *slotWorld) submit(j *slotJob) {
 	j.id = model.JobID(len(s.jobs))
 	s.trace("job %+v", *j)
 	rate, _ := jobspec.ParseValue[*pb.Rate](j.rate) // the rate is valid
-	settings := &facts.Settings{User: j.user, Speculate: new(false), StepLimits: []*pb.StepLimits{{Rate: rate}}}
+	settings := &facts.JobSettings{User: j.user, Speculate: new(false), StepLimits: []*pb.StepLimits{{Rate: rate}}}
 	s.step(ledger.JobSubmitted{Settings: settings, FirstStepNeeds: needs.Sum{CPUs: j.cpus}})
 }
 
@@ -171,7 +171,7 @@ func (s *slotWorld) workerNamed(id model.WorkerID) *slotWorker {
 func (s *slotWorld) send(e ledger.Event) { s.after(time.Millisecond, func() { s.step(e) }) }
 
 func (s *slotWorld) start(k *slotWorker, item *slotItem) {
-	s.note("run", uint64(item.job.id), item.Fence.Lease)
+	s.note("run", uint64(item.job.id), item.Fence.LeaseNumber)
 	k.items = append(k.items, item)
 	item.job.leases++
 	if item.Kind == model.KindPlan {
@@ -232,7 +232,7 @@ func (s *slotWorld) finish(k *slotWorker, item *slotItem) {
 		}
 		o.Plan = &workpb.Plan{
 			Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: int64(j.unleased)}},
-			Stages:    []*workpb.StagePlan{{Steps: []*workpb.Step{step}, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
+			Stages:    []*workpb.StagePlan{{Steps: []*workpb.Step{step}, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
 		}
 	}
 	s.step(ledger.OutcomesReported{Worker: k.ID, Session: 1, Outcomes: []*workpb.Outcome{o}})

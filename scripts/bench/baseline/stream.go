@@ -29,7 +29,7 @@ func stream(address string) error {
 			return err
 		}
 		leases := response.GetGrants()
-		request := &workpb.SessionRequest{Credit: &workpb.Credit{Leases: uint32(len(leases)), Ahead: durationpb.New(1e6)}}
+		request := &workpb.SessionRequest{Credit: &workpb.Credit{Leases: uint32(len(leases)), MaxPrefetchDuration: durationpb.New(1e6)}}
 		for _, l := range leases {
 			request.Outcomes = append(request.Outcomes, &workpb.Outcome{
 				Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,

@@ -29,7 +29,7 @@ func joinReasonKinds(reasons []*pb.SlowReason) string {
 func TestDetectors_DiagnoseStagesWithManyBatches(t *testing.T) {
 	const files, ms = 1000, time.Millisecond
 	for name, c := range map[string]struct {
-		cut   *workpb.Cut
+		cut   *workpb.CutPolicy
 		bytes int64
 		// onA and onB are the durations of a batch on the workers a and b. The last batch runs on b, and has its
 		// own duration.
@@ -37,7 +37,7 @@ func TestDetectors_DiagnoseStagesWithManyBatches(t *testing.T) {
 		want           string
 	}{
 		"quick batches of our choice": {nil, 1e6, 40 * ms, 40 * ms, 40 * ms, ""},
-		"a quick batch for each file": {&workpb.Cut{MaxFiles: 1}, 1e3, 10 * ms, 10 * ms, 10 * ms, "small_batches"},
+		"a quick batch for each file": {&workpb.CutPolicy{MaxFiles: 1}, 1e3, 10 * ms, 10 * ms, 10 * ms, "small_batches"},
 		"small files":                 {nil, 1e3, 10 * ms, 10 * ms, 10 * ms, "small_files"},
 		"much work on small files":    {nil, 1e3, 100 * ms, 100 * ms, 100 * ms, ""},
 		"an older machine":            {nil, 1e6, 100 * ms, 190 * ms, 190 * ms, ""},
@@ -147,8 +147,8 @@ func TestSlowLink_EveryLinkHasNameAndAdvice(t *testing.T) {
 }
 
 func TestDetectors_FindKeySkewAmongFewBatches(t *testing.T) {
-	read := &workpb.Read{Mode: workpb.ReadMode_READ_MODE_HASH, Key: "user"}
-	p := &workpb.Plan{Stages: []*workpb.StagePlan{{Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Reads: []*workpb.Read{read}}}}
+	read := &workpb.StageRead{Mode: workpb.ReadMode_READ_MODE_HASH, Key: "user"}
+	p := &workpb.Plan{Stages: []*workpb.StagePlan{{Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Reads: []*workpb.StageRead{read}}}}
 	for want, records := range map[string][]int64{"skew": {5000, 0, 2500, 2500}, "": {3100, 2300, 2300, 2300}} {
 		s := StageMetrics{Plan: p, StageNumber: 1, AvailableSlots: len(records)}
 		s.timeLostByReason[WaitForLastBatches] = 3 * time.Second
@@ -162,7 +162,7 @@ func TestDetectors_FindKeySkewAmongFewBatches(t *testing.T) {
 }
 
 func TestDetectors_FindStreamLagAndLaggingWatermark(t *testing.T) {
-	s := StageMetrics{Plan: &workpb.Plan{Stages: []*workpb.StagePlan{{Cut: &workpb.Cut{Serial: true}}}}, StageNumber: 1}
+	s := StageMetrics{Plan: &workpb.Plan{Stages: []*workpb.StagePlan{{Cut: &workpb.CutPolicy{Serial: true}}}}, StageNumber: 1}
 	for want, c := range map[string]struct{ lag, gap int64 }{"": {2, 59}, "stream_lag": {9, 0}, "watermark stream_lag": {9, 60}} {
 		status := &pb.StreamStatus{
 			Lag: &durationpb.Duration{Seconds: c.lag}, Target: durationpb.New(time.Second), HeldBackBy: "a",

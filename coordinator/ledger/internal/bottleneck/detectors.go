@@ -131,7 +131,7 @@ func detectConcurrencyLimit(e *stageEvidence) finding {
 
 func detectKeySkew(e *stageEvidence) finding {
 	b := e.longestBatch
-	keyed := slices.IndexFunc(e.stagePlan.Reads, func(r *workpb.Read) bool { return r.Mode.IsKeyed() })
+	keyed := slices.IndexFunc(e.stagePlan.Reads, func(r *workpb.StageRead) bool { return r.Mode.IsKeyed() })
 	if keyed < 0 || e.otherBatches.batches == 0 || b.Records < minSkewedRecords {
 		return finding{}
 	}

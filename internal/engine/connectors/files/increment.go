@@ -93,7 +93,7 @@ func checkChosen(ctx context.Context, env connector.Env, job *workpb.JobContext,
 	if err != nil || jobspec.HasFilePerInput(job.GetSpec()) || slices.ContainsFunc(job.GetUploads(), mayBeInput) {
 		return err
 	}
-	failed := job.GetLeftOut().GetFailedItems()
+	failed := job.GetOmittedRecords().GetFailedItemBounds()
 	return source.Options{Roots: env.Roots}.ForEach(ctx, own.GetFragments(), func(i int) error {
 		f := own.GetFragments()[i]
 		if inBounds(failed, i) {

@@ -124,7 +124,7 @@ func wrongDeletes(t *testing.T, db *Table) {
 	db.to.Delete = "gone"
 	must.OK(t, db.Commit(t.Context(), results, nil))
 	retry := jobOf(db.to, "retry")
-	retry.Repair = workpb.Repair_REPAIR_ADD
+	retry.RepairMode = workpb.RepairMode_REPAIR_MODE_ADD
 	wantError(t, NewTable(nil, retry).Check(t.Context()), "could undo later changes")
 }
 

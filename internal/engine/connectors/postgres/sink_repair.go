@@ -142,7 +142,7 @@ func (t *Table) replace(ctx context.Context, s *session, d destination, winners 
 // check costs a join, so unless a retry needs the answer, the function skips the check and returns true. SQL's IN
 // doesn't match keys that contain NULL, so all such keys are treated as equal.
 func (t *Table) mayUpdateOthers(ctx context.Context, s *session, key []column, winners string, own receipt) (bool, error) {
-	if isNeeded := t.retriable || t.repair == workpb.Repair_REPAIR_REPLACE; own.updated || !isNeeded {
+	if isNeeded := t.retriable || t.repair == workpb.RepairMode_REPAIR_MODE_REPLACE; own.updated || !isNeeded {
 		return true, nil
 	}
 	// Before the job's first commit, all rows belong to others. Don't read xmin then, because a view doesn't have

@@ -35,12 +35,12 @@ func restart(t *testing.T, db *Table) {
 
 // A job writes the rows "a" and "b", and its retry writes the rows "b" and "c".
 func repairs(t *testing.T, db *Table) {
-	const add, replace, other = workpb.Repair_REPAIR_ADD, workpb.Repair_REPAIR_REPLACE, "INSERT INTO t VALUES ('x')"
+	const add, replace, other = workpb.RepairMode_REPAIR_MODE_ADD, workpb.RepairMode_REPAIR_MODE_REPLACE, "INSERT INTO t VALUES ('x')"
 	const laterJob = "-- another job writes a"
 	const keyed = "CREATE TABLE t (v text UNIQUE, n int);"
 	const partitioned = "CREATE TABLE t (v text UNIQUE) PARTITION BY LIST (v); CREATE TABLE part PARTITION OF t DEFAULT"
 	for i, c := range []struct {
-		repair                         workpb.Repair
+		repair                         workpb.RepairMode
 		before, between, want, refusal string
 	}{
 		{add, "", other, "abbcx", ""},
@@ -68,17 +68,17 @@ func repairs(t *testing.T, db *Table) {
 			to.Key, to.IfExists = nil, pb.IfExists_IF_EXISTS_OVERWRITE
 		}
 		job := jobOf(to, fmt.Sprint("repair-", i))
-		job.Retriable = true
+		job.IsRetriable = true
 		must.OK(t, commit(t, plan(t, job), "a", "b"))
 		must.OK(t, db.exec(t.Context(), "%s", c.between))
 		if c.between == laterJob {
 			must.OK(t, commit(t, planned(t, to, "later"), "a"))
 		}
-		job.Retry, job.Repair, job.Commits = 1, c.repair, []*workpb.Commit{{}}
+		job.RetryNumber, job.RepairMode, job.EarlierCommits = 1, c.repair, []*workpb.Commit{{}}
 		if err := commit(t, plan(t, job), "b", "c"); c.refusal != "" {
 			wantError(t, err, c.refusal)
 		} else if must.OK(t, err); c.repair == replace { // the next retry must find the rows of this retry
-			job.Retry++
+			job.RetryNumber++
 			must.OK(t, commit(t, plan(t, job), "b", "c"))
 		} else if to.Key == nil { // the job has not learned of this retry's commit
 			wantError(t, NewTable(nil, job).Check(t.Context()), "would add them again")

@@ -30,7 +30,7 @@ type Table struct {
 	sink.Rejects
 	job       string // the ID under which the job writes
 	appends   bool
-	repair    workpb.Repair
+	repair    workpb.RepairMode
 	restarted bool   // the job was restarted with wider column types
 	staging   string // the staging table's name, without its schema
 	marker    string // see Mark
@@ -51,13 +51,13 @@ func NewTable(rules *network.Rules, job *workpb.JobContext) *Table {
 		session:   session{to: to, rules: rules, zone: cmp.Or(spec.GetTimeZone(), "UTC")},
 		job:       sink.WriterOf(job),
 		appends:   to.GetIfExists() == pb.IfExists_IF_EXISTS_APPEND || spec.GetFollow() != nil || spec.GetIncremental(),
-		repair:    job.GetRepair(),
+		repair:    job.GetRepairMode(),
 		restarted: len(job.GetWidenings()) > 0,
-		staging:   fmt.Sprintf("%s%s_%d", stagingPrefix, strings.ReplaceAll(job.GetJobId(), "-", "_"), job.GetRetry()),
+		staging:   fmt.Sprintf("%s%s_%d", stagingPrefix, strings.ReplaceAll(job.GetJobId(), "-", "_"), job.GetRetryNumber()),
 		marker:    job.GetPlan().GetSinkMarker(),
 
-		commits:   len(job.GetCommits()),
-		retriable: job.GetRetriable(),
+		commits:   len(job.GetEarlierCommits()),
+		retriable: job.GetIsRetriable(),
 		draft:     job.GetPlan().GetBookmark(),
 
 		readsTopic: spec.GetSource().GetKafka() != nil,
@@ -66,7 +66,7 @@ func NewTable(rules *network.Rules, job *workpb.JobContext) *Table {
 
 // overwrites reports whether the commit empties the table. A retry never does, because other jobs may have added rows.
 func (t *Table) overwrites() bool {
-	return t.to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE && t.repair == workpb.Repair_REPAIR_UNSPECIFIED
+	return t.to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE && t.repair == workpb.RepairMode_REPAIR_MODE_UNSPECIFIED
 }
 
 // outage is how long a planned job waits for a database that is restarting or has no free connection.
@@ -137,11 +137,11 @@ func (t *Table) check(ctx context.Context, s *session, existing []column) error 
 	switch err := s.checkIndex(ctx, existing); {
 	case err != nil:
 		return err
-	case t.repair != workpb.Repair_REPAIR_UNSPECIFIED && t.to.GetDelete() != "":
+	case t.repair != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED && t.to.GetDelete() != "":
 		return processor.Fatal("a retry could undo later changes and deletes in the table %s: run all changes again as a new job", t.to.GetTable())
-	case t.repair == workpb.Repair_REPAIR_REPLACE:
+	case t.repair == workpb.RepairMode_REPAIR_MODE_REPLACE:
 		return t.checkReplace(ctx, s)
-	case t.repair == workpb.Repair_REPAIR_ADD:
+	case t.repair == workpb.RepairMode_REPAIR_MODE_ADD:
 		return t.checkAdd(ctx, s)
 	case t.appends || t.overwrites() || len(t.to.GetKey()) > 0:
 		return nil

@@ -38,7 +38,7 @@ func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
 // It does nothing if an earlier try has already done so.
 func (t *Table) moveOnce(ctx context.Context, s *session, files []*workpb.OutputFile) error {
 	// Store no receipt for a retry that adds no rows, because the job doesn't count such a retry as a commit.
-	if t.repair == workpb.Repair_REPAIR_ADD && len(files) == 0 && t.draft == nil {
+	if t.repair == workpb.RepairMode_REPAIR_MODE_ADD && len(files) == 0 && t.draft == nil {
 		return nil
 	}
 	if done, err := s.finds(ctx, "FROM "+s.beside(receipts)+" WHERE marker = $1", t.marker); err != nil || done {
@@ -69,7 +69,7 @@ func (t *Table) move(ctx context.Context, s *session, files []*workpb.OutputFile
 		return r, err
 	}
 	winners, err := t.winners(ctx, s, files)
-	if err == nil && t.repair != workpb.Repair_REPAIR_UNSPECIFIED {
+	if err == nil && t.repair != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED {
 		r, err = t.lastReceipt(ctx, s)
 	}
 	if err != nil {
@@ -78,7 +78,7 @@ func (t *Table) move(ctx context.Context, s *session, files []*workpb.OutputFile
 	if exists, err := t.makeRoom(ctx, s, d); err != nil || !exists {
 		return r, err
 	}
-	if t.repair == workpb.Repair_REPAIR_REPLACE {
+	if t.repair == workpb.RepairMode_REPAIR_MODE_REPLACE {
 		return t.replace(ctx, s, d, winners, r)
 	}
 	return t.insert(ctx, s, d, winners, r)
@@ -140,7 +140,7 @@ func (t *Table) makeRoom(ctx context.Context, s *session, d destination) (exists
 		return true, s.create(ctx, d)
 	case t.overwrites(): // use TRUNCATE, because DELETE could cascade into other tables
 		return true, s.exec(ctx, "TRUNCATE %s", s.table())
-	case t.repair == workpb.Repair_REPAIR_REPLACE: // lock the table, so that its rows can't change after the check
+	case t.repair == workpb.RepairMode_REPAIR_MODE_REPLACE: // lock the table, so that its rows can't change after the check
 		if err := s.exec(ctx, "LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE", s.table()); err != nil {
 			return true, err
 		}

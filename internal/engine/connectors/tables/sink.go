@@ -190,7 +190,7 @@ func (t *Table) Check(ctx context.Context) error {
 	if err := t.checkEarlierCommits(ctx); err != nil {
 		return err
 	}
-	if t.job.GetRepair() == workpb.Repair_REPAIR_REPLACE {
+	if t.job.GetRepairMode() == workpb.RepairMode_REPAIR_MODE_REPLACE {
 		_, err = t.earlierFiles(ctx, s)
 	}
 	return cmp.Or(err, t.checkEmpty(ctx, s))

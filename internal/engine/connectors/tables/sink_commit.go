@@ -66,7 +66,7 @@ func (t *Table) intentOf(list *workpb.CommitList) (*commitIntent, error) {
 	if err != nil {
 		return nil, processor.Fatal("the plan has no marker for the table %s: run the job again", t.name)
 	}
-	intent := &commitIntent{claim: claim{Writer: t.writer(), After: after, Stamp: t.job.GetRetry() + 1}}
+	intent := &commitIntent{claim: claim{Writer: t.writer(), After: after, Stamp: t.job.GetRetryNumber() + 1}}
 	if m := t.draft().GetMarker(); m != nil {
 		intent.Stamp = markerStamp(m)
 		intent.Marker = markerName(m)
@@ -126,7 +126,7 @@ func (t *Table) inDoubt(err error, intent *commitIntent) error {
 
 // changesNothing reports whether a commit would only add an empty version to the table.
 func (t *Table) changesNothing(list *workpb.CommitList) bool {
-	replaces := sink.ModeOf(t.job) == pb.IfExists_IF_EXISTS_OVERWRITE || t.job.GetRepair() == workpb.Repair_REPAIR_REPLACE
+	replaces := sink.ModeOf(t.job) == pb.IfExists_IF_EXISTS_OVERWRITE || t.job.GetRepairMode() == workpb.RepairMode_REPAIR_MODE_REPLACE
 	return len(list.GetFiles()) == 0 && t.planned.GetId() != "" && t.draft() == nil && !replaces
 }
 

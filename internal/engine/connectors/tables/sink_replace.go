@@ -16,16 +16,16 @@ import (
 // chooseReplaced finds the existing files that the commit replaces, and records them in c.
 func (t *Table) chooseReplaced(ctx context.Context, c *lake.Change) (err error) {
 	mode := sink.ModeOf(t.job)
-	repair := t.job.GetRepair()
+	repair := t.job.GetRepairMode()
 	ofPartitions := mode == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
 	switch {
 	case mode == pb.IfExists_IF_EXISTS_OVERWRITE:
 		return t.replacePlanned(ctx, c, lake.ReplacesAll)
-	case ofPartitions && repair == workpb.Repair_REPAIR_UNSPECIFIED:
+	case ofPartitions && repair == workpb.RepairMode_REPAIR_MODE_UNSPECIFIED:
 		return t.replacePlanned(ctx, c, lake.ReplacesPartitions)
 	case t.draft().GetReplacesResult() && t.draft().GetFound() != nil:
 		c.Remove, err = t.earlierTotals(ctx, c.Base)
-	case repair == workpb.Repair_REPAIR_REPLACE:
+	case repair == workpb.RepairMode_REPAIR_MODE_REPLACE:
 		c.Remove, err = t.earlierFiles(ctx, c.Base)
 	}
 	if err == nil && ofPartitions {
@@ -93,8 +93,8 @@ func (t *Table) checkEarlierCommits(ctx context.Context) error {
 		return nil
 	}
 	last, err := t.lastEpoch(ctx, t.writer())
-	isKnown := func(c *workpb.Commit) bool { return c.GetRetry()+1 == stampOf(last) }
-	if err != nil || stampOf(last) == 0 || slices.ContainsFunc(t.job.GetCommits(), isKnown) {
+	isKnown := func(c *workpb.Commit) bool { return c.GetRetryNumber()+1 == stampOf(last) }
+	if err != nil || stampOf(last) == 0 || slices.ContainsFunc(t.job.GetEarlierCommits(), isKnown) {
 		return err
 	}
 	return processor.Fatal("the table %s has the rows of this job's last try, which was stopped after its commit: another try would double them", t.name)
@@ -103,9 +103,9 @@ func (t *Table) checkEarlierCommits(ctx context.Context) error {
 // commitNames returns the names of the job's earlier commits, and the total number of files that these commits
 // wrote. Each file's name includes the name of its commit.
 func (t *Table) commitNames() (owners []string, files int64) {
-	for _, c := range t.job.GetCommits() {
-		owners = append(owners, sink.CommitName(t.job.GetJobId(), c.GetRetry()))
-		files += c.GetFiles()
+	for _, c := range t.job.GetEarlierCommits() {
+		owners = append(owners, sink.CommitName(t.job.GetJobId(), c.GetRetryNumber()))
+		files += c.GetFileCount()
 	}
 	return owners, files
 }

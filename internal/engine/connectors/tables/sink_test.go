@@ -152,7 +152,7 @@ func (l lab) interrupt(job *workpb.JobContext, commit func(do func() error) erro
 // discard calls Discard without a plan, as happens when the journal of an expired run is cleaned up.
 func (l lab) discard(job *workpb.JobContext) {
 	l.Helper()
-	must.OK(l, tableOf(&workpb.JobContext{JobId: job.GetJobId(), Retry: job.GetRetry(), Spec: job.GetSpec()}).Discard(l.Context()))
+	must.OK(l, tableOf(&workpb.JobContext{JobId: job.GetJobId(), RetryNumber: job.GetRetryNumber(), Spec: job.GetSpec()}).Discard(l.Context()))
 }
 
 const (
@@ -239,7 +239,7 @@ func TestARetryReplacesOnlyItsOwnFiles(t *testing.T) {
 	l := lab{t, t.TempDir()}
 	retry := func(number uint32) *workpb.JobContext {
 		job := l.job("job", appends)
-		job.Retry, job.Repair, job.Commits = number, workpb.Repair_REPAIR_REPLACE, []*workpb.Commit{{Retry: number - 1, Files: 1}}
+		job.RetryNumber, job.RepairMode, job.EarlierCommits = number, workpb.RepairMode_REPAIR_MODE_REPLACE, []*workpb.Commit{{RetryNumber: number - 1, FileCount: 1}}
 		return job
 	}
 	l.run(l.job("job", appends), 1)

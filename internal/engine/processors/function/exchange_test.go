@@ -32,7 +32,7 @@ func exchanged(t testing.TB, f Function, batches ...processor.Input) (ranges [][
 	}
 	for p := range int64(3) {
 		share := exchange.Share{From: p, To: p + 1, Partitions: 3}
-		reads, err := new(exchange.Reader).Open(t.Context(), objects, share, exchange.Input{Read: &workpb.Read{Mode: workpb.ReadMode_READ_MODE_RANGE}, Outputs: outputs})
+		reads, err := new(exchange.Reader).Open(t.Context(), objects, share, exchange.Input{Read: &workpb.StageRead{Mode: workpb.ReadMode_READ_MODE_RANGE}, Outputs: outputs})
 		if err != nil {
 			t.Fatal(err)
 		}

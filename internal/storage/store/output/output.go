@@ -81,9 +81,9 @@ func Name(r *pb.Range, f *workpb.Fence) string {
 	name := append(make([]byte, 0, 128), Root...) // avoid Sprintf, because this runs for every attempt
 	name = append(strconv.AppendUint(name, r.GetJob(), 10), "/stage-"...)
 	name = append(strconv.AppendInt(name, int64(r.GetStage()), 10), '/')
-	name = append(hex.AppendEncode(name, binary.BigEndian.AppendUint64(make([]byte, 0, 8), f.GetLog())), '-')
+	name = append(hex.AppendEncode(name, binary.BigEndian.AppendUint64(make([]byte, 0, 8), f.GetLogId())), '-')
 	name = append(strconv.AppendUint(name, f.GetTerm(), 10), '-')
-	return string(strconv.AppendUint(name, f.GetLease(), 10))
+	return string(strconv.AppendUint(name, f.GetLeaseNumber(), 10))
 }
 
 // FileListPrefix returns the prefix of a job's file lists.

@@ -46,7 +46,7 @@ type Reader struct {
 // Open returns a Reader of an output, inline or in the store. The caller closes it.
 func Open(ctx context.Context, s store.Store, o *workpb.Output) (*Reader, error) {
 	if o.GetObject() == "" {
-		return NewReader(ctx, s, "", bytes.NewReader(o.GetData()), 0), nil
+		return NewReader(ctx, s, "", bytes.NewReader(o.GetInlineData()), 0), nil
 	}
 	return OpenRange(ctx, s, o.GetObject(), 0, -1)
 }

@@ -24,9 +24,9 @@ import (
 const InlineBytes = 512 << 10
 
 // Write stores an encoded message under a prefix. Equal messages share one object.
-func Write(ctx context.Context, to store.Store, prefix string, encoded []byte) (*workpb.Overflow, error) {
+func Write(ctx context.Context, to store.Store, prefix string, encoded []byte) (*workpb.OverflowObject, error) {
 	sum := sha256.Sum256(encoded)
-	o := &workpb.Overflow{Object: output.OverflowName(prefix, sum[:]), ObjectBytes: int64(len(encoded)), Sha256: sum[:]}
+	o := &workpb.OverflowObject{Object: output.OverflowName(prefix, sum[:]), ObjectBytes: int64(len(encoded)), Sha256: sum[:]}
 	if err := to.Create(ctx, o.GetObject(), bytes.NewReader(encoded)); err != nil && !errors.Is(err, store.ErrExists) {
 		return nil, err
 	}
@@ -113,7 +113,7 @@ func overlay[M proto.Message](base, top M) M {
 
 // read returns the message that is stored in an object. If it isn't cached, read loads the object and decodes it
 // into the given empty message.
-func read[M proto.Message](ctx context.Context, r *Reader, o *workpb.Overflow, empty M) (M, error) {
+func read[M proto.Message](ctx context.Context, r *Reader, o *workpb.OverflowObject, empty M) (M, error) {
 	e := r.entry(o)
 	select {
 	case e.lock <- struct{}{}:
@@ -136,7 +136,7 @@ func read[M proto.Message](ctx context.Context, r *Reader, o *workpb.Overflow, e
 }
 
 // load returns an object's verified content.
-func load(ctx context.Context, from store.Store, o *workpb.Overflow) ([]byte, error) {
+func load(ctx context.Context, from store.Store, o *workpb.OverflowObject) ([]byte, error) {
 	return store.ReadIntact(ctx, from, o.GetObject(), 0, o.GetObjectBytes(), func(data []byte) bool {
 		sum := sha256.Sum256(data)
 		return bytes.Equal(sum[:], o.GetSha256())
@@ -145,12 +145,12 @@ func load(ctx context.Context, from store.Store, o *workpb.Overflow) ([]byte, er
 
 // Verify checks an object against the hash in its name.
 func Verify(ctx context.Context, from store.Store, object store.Object) error {
-	_, err := load(ctx, from, &workpb.Overflow{Object: object.Name, ObjectBytes: object.Size, Sha256: output.OverflowSum(object.Name)})
+	_, err := load(ctx, from, &workpb.OverflowObject{Object: object.Name, ObjectBytes: object.Size, Sha256: output.OverflowSum(object.Name)})
 	return err
 }
 
 // entry returns an object's cache entry, and creates it if necessary. It evicts random entries to make room.
-func (r *Reader) entry(o *workpb.Overflow) *entry {
+func (r *Reader) entry(o *workpb.OverflowObject) *entry {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.cache[o.GetObject()] == nil {

@@ -190,8 +190,8 @@ func (r *reader) advance(n int) {
 // List implements Store, but works only for a bookmark's folder. The returned objects have only their Name set.
 func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
 	return func(yield func(store.Object, error) bool) {
-		request := &workpb.ListObjectsRequest{Prefix: prefix, After: after, Lease: LeaseOf(ctx)}
-		for page := (&workpb.ListObjectsResponse{More: true}); page.More; {
+		request := &workpb.ListObjectsRequest{Prefix: prefix, StartAfter: after, Lease: LeaseOf(ctx)}
+		for page := (&workpb.ListObjectsResponse{HasMore: true}); page.HasMore; {
 			err := c.retry(ctx, func(client workpb.StoreServiceClient) (err error) {
 				page, err = client.ListObjects(ctx, request)
 				return err
@@ -200,8 +200,8 @@ func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[store
 				yield(store.Object{}, storeError("list", prefix, err))
 				return
 			}
-			for _, request.After = range page.Names {
-				if !yield(store.Object{Name: request.After}, nil) {
+			for _, request.StartAfter = range page.Names {
+				if !yield(store.Object{Name: request.StartAfter}, nil) {
 					return
 				}
 			}

@@ -171,9 +171,9 @@ func (s *service) ListObjects(ctx context.Context, r *workpb.ListObjectsRequest)
 		return nil, s.awaitRecovery(ctx, err)
 	}
 	page := &workpb.ListObjectsResponse{}
-	for object, err := range s.store.List(ctx, r.GetPrefix(), r.GetAfter()) {
-		page.More = len(page.Names) == namesPerPage
-		if page.More || err != nil {
+	for object, err := range s.store.List(ctx, r.GetPrefix(), r.GetStartAfter()) {
+		page.HasMore = len(page.Names) == namesPerPage
+		if page.HasMore || err != nil {
 			return page, s.awaitRecovery(ctx, err)
 		}
 		page.Names = append(page.Names, object.Name)

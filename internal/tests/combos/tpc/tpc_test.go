@@ -181,15 +181,15 @@ func (r *trial) count(number int, query string, plan *workpb.Plan) {
 
 // chainsJoins reports whether a plan has a hash-partitioned join that reads the output of another such join.
 func chainsJoins(stages []*workpb.StagePlan) bool {
-	joined := func(s *workpb.StagePlan) []*workpb.Read {
-		reads := slices.DeleteFunc(slices.Clone(s.GetReads()), func(r *workpb.Read) bool { return r.GetMode() != workpb.ReadMode_READ_MODE_HASH })
+	joined := func(s *workpb.StagePlan) []*workpb.StageRead {
+		reads := slices.DeleteFunc(slices.Clone(s.GetReads()), func(r *workpb.StageRead) bool { return r.GetMode() != workpb.ReadMode_READ_MODE_HASH })
 		if len(reads) < 2 {
 			return nil
 		}
 		return reads
 	}
 	return slices.ContainsFunc(stages, func(s *workpb.StagePlan) bool {
-		return slices.ContainsFunc(joined(s), func(r *workpb.Read) bool { return joined(stages[r.GetStages()[0]-1]) != nil })
+		return slices.ContainsFunc(joined(s), func(r *workpb.StageRead) bool { return joined(stages[r.GetStages()[0]-1]) != nil })
 	})
 }
 
@@ -263,7 +263,7 @@ func read(ctx context.Context, client *api.Client, id string) (*result, error) {
 		for _, c := range chunk.GetHeader().GetColumns() {
 			got.columns = append(got.columns, c.GetName()+" "+c.GetType())
 		}
-		if file.Write(chunk.GetData()); int(at.Outputs) > len(ends) {
+		if file.Write(chunk.GetData()); int(at.OutputsRead) > len(ends) {
 			ends = append(ends, file.Len())
 		}
 	}

@@ -21,7 +21,9 @@ import (
 // memory.
 func (b *bench) startWithoutLog() (*cluster, error) {
 	var member *gossip.Gossip
-	coord, err := coordinator.New(coordinator.Config{OnLeadershipChange: func(term uint64, log gossip.LogName) { member.AnnounceLeadership(term, log) }})
+	coord, err := coordinator.New(coordinator.Config{OnLeadershipChange: func(term uint64, log gossip.LogName) {
+		member.AnnounceLeadership(term, log)
+	}})
 	if err != nil {
 		return nil, err
 	}
@@ -129,7 +131,8 @@ var source = &workpb.Fragment{Extent: emptyBatches}
 // emptyLease returns the lease that a coordinator would grant for an empty batch.
 func emptyLease(at int64) *workpb.Lease {
 	return &workpb.Lease{
-		Fence: &workpb.Fence{LogId: 1 << 60, Term: 1, LeaseNumber: uint64(at + 1)}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, ContextDigest: digest,
+		Fence: &workpb.Fence{LogId: 1 << 60, Term: 1, LeaseNumber: uint64(at + 1)},
+		Kind:  pb.LeaseKind_LEASE_KIND_PROCESS, ContextDigest: digest,
 		Range:  &pb.Range{Job: 1, Stage: 1, From: at, To: at + 1},
 		Splits: []*workpb.Split{{From: at, To: at + 1, Source: source}}, Batch: uint32(at + 1), Attempt: 1, Slots: 1,
 	}

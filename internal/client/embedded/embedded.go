@@ -176,8 +176,9 @@ func Start(config Config) (*Cluster, error) {
 	c := &Cluster{listener: bufconn.Listen(pipeBytes), leads: make(chan struct{}), ended: make(chan error, 4)}
 	c.alive, c.cancel = context.WithCancelCause(context.Background())
 	coordinatorConfig := coordinator.Config{
-		Logger: config.Logger, InProcessWorker: true, Cores: config.Cores, MaxRetainedResultBytes: config.RetainBytes, PreloadedJob: config.Shows,
-		JobIDPrefix: strings.TrimSuffix(config.JobID, "1"), JobRetention: KeepFor, WorkerWaitTimeout: config.WaitForWorker,
+		Logger: config.Logger, InProcessWorker: true, Cores: config.Cores, MaxRetainedResultBytes: config.RetainBytes,
+		PreloadedJob: config.Shows,
+		JobIDPrefix:  strings.TrimSuffix(config.JobID, "1"), JobRetention: KeepFor, WorkerWaitTimeout: config.WaitForWorker,
 		// Use the job's ID as the address. A coordinator that continues the job then has the same address as the
 		// previous leader, and so can take over without waiting.
 		Address: cmp.Or(config.JobID, "run-"+rand.Text()),

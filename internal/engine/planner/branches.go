@@ -178,7 +178,9 @@ func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error 
 			text = b.flow.format
 		}
 	default:
-		read := &workpb.StageRead{Stages: slices.Clone(b.stored[sqlname.Fold(in.storedName())].stages), Mode: workpb.ReadMode_READ_MODE_FORWARD}
+		read := &workpb.StageRead{
+			Stages: slices.Clone(b.stored[sqlname.Fold(in.storedName())].stages), Mode: workpb.ReadMode_READ_MODE_FORWARD,
+		}
 		b.begin(b.partitioned(read), records(in.columns))
 		// Read the output in one batch if one batch wrote it, and it is small or there is only one machine. An
 		// exchange would not help then.

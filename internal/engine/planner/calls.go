@@ -179,7 +179,9 @@ func (b *builder) beginOverRecords() error {
 	if b.input.stage != nil {
 		b.current.Name = b.input.name
 	}
-	b.begin(&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_RECORDS, Cut: b.cut(), Reads: []*workpb.StageRead{b.forwarded()}}, b.flow)
+	b.begin(&workpb.StagePlan{
+		Input: workpb.StageInput_STAGE_INPUT_RECORDS, Cut: b.cut(), Reads: []*workpb.StageRead{b.forwarded()},
+	}, b.flow)
 	b.spreadAnswer = true
 	return nil
 }

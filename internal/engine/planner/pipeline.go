@@ -49,7 +49,9 @@ func callsPythonBySpeed(s *workpb.StagePlan) bool {
 func (b *builder) onlyNextReads(stage uint32) bool {
 	input := b.stages[stage].GetReads()[0]
 	readsToo := func(s *workpb.StagePlan) bool {
-		return slices.ContainsFunc(s.GetReads(), func(r *workpb.StageRead) bool { return r != input && slices.Contains(r.GetStages(), stage) })
+		return slices.ContainsFunc(s.GetReads(), func(r *workpb.StageRead) bool {
+			return r != input && slices.Contains(r.GetStages(), stage)
+		})
 	}
 	return slices.Equal(input.GetStages(), []uint32{stage}) && !slices.ContainsFunc(b.stages, readsToo) && len(b.repeats()) == 0
 }

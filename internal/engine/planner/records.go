@@ -102,7 +102,9 @@ func (b *builder) beginOverSnapshot() {
 // beginOverCopy begins a stage that reads the rows which an earlier stage has copied, with one position per row.
 func (b *builder) beginOverCopy(stage uint32, columns []*workpb.Column) {
 	read := &workpb.StageRead{Stages: []uint32{stage}, Mode: workpb.ReadMode_READ_MODE_FORWARD}
-	b.begin(&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_RECORDS, Cut: b.cut(), Reads: []*workpb.StageRead{read}}, records(columns))
+	b.begin(&workpb.StagePlan{
+		Input: workpb.StageInput_STAGE_INPUT_RECORDS, Cut: b.cut(), Reads: []*workpb.StageRead{read},
+	}, records(columns))
 	// Hide the batch boundaries, so that a program gets the whole table at once, unless the job sets a batch size.
 	b.spreadAnswer = b.cut().GetRule().IsLate()
 }

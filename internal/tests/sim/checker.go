@@ -133,7 +133,8 @@ func newChecker(w *world) *checker {
 		misses:    map[model.JobID]int{},
 		idleSince: map[model.JobID]time.Duration{},
 		ran:       map[model.Fence]bool{}, reports: map[session.Fence]*workpb.Outcome{}, inputs: map[uint64][][]piece{},
-		grants: map[model.Fence]grant{}, gpus: map[model.Fence]uint64{}, preempted: map[model.Fence]bool{}, workers: map[model.WorkerID]bool{},
+		grants: map[model.Fence]grant{}, gpus: map[model.Fence]uint64{}, preempted: map[model.Fence]bool{},
+		workers:     map[model.WorkerID]bool{},
 		failedItems: map[model.Fence]failedItem{},
 	}
 }
@@ -588,7 +589,8 @@ func (b *checker) void(f model.Fence) bool {
 
 // failing reports whether an outcome of class c counts as a failed attempt.
 func failing(c model.OutcomeClass) bool {
-	return !model.IsSuccess(c) && c != model.ClassReturned && c != model.ClassCancelled && c != model.ClassExpired && c != model.ClassCrashed
+	return !model.IsSuccess(c) && c != model.ClassReturned && c != model.ClassCancelled &&
+		c != model.ClassExpired && c != model.ClassCrashed
 }
 
 // tries counts, for each position, the attempts whose class satisfies the function ended. It returns the highest

@@ -158,7 +158,8 @@ func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
 			continue
 		}
 		to := l.links[k.id]
-		if v, _ := l.ledger.WorkerView(k.id, 0); to != nil && to.worker == k && v.IsAttached && !v.IsCordoned && !v.IsDraining && k.canRun(d) {
+		if v, _ := l.ledger.WorkerView(k.id, 0); to != nil && to.worker == k && v.IsAttached && !v.IsCordoned &&
+			!v.IsDraining && k.canRun(d) {
 			b.fail("job %d fails as unrunnable, but %s can run it: %+v", f.Job, k.name, f.Failure)
 		}
 	}
@@ -266,7 +267,8 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	switch {
 	case r.Stage > 0 && g.Lease.Timeout != nil && j.Settings.Limits.GetBatchTimeout() == nil:
 		b.fail("%v has a time limit, but its job has none", r)
-	case j.AwaitsUploads || j.IsPaused || scans(j.Plan, r.Stage) && l.clock().Add(skew) < j.SubmittedAt.Add(j.Settings.StartDelay.AsDuration()):
+	case j.AwaitsUploads || j.IsPaused ||
+		scans(j.Plan, r.Stage) && l.clock().Add(skew) < j.SubmittedAt.Add(j.Settings.StartDelay.AsDuration()):
 		b.fail("%v is leased while its job is uploading, paused or delayed", r)
 	case limit > 0 && running > limit:
 		b.fail("job %d has %d leases, want at most %d", r.Job, running, limit)
@@ -353,11 +355,15 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		return again(r) && r.fence.RequiredFacts >= logged.RequiredFacts && started
 	}
 	usersCode := n > 0 && len(a.plan.Stages[n-1].Requires) > 0
-	if a.def.runsOnce() && usersCode && logged != nil && logged.BadRecordLimit().None() && !before && slices.ContainsFunc(b.validRuns(job), rerun) {
+	if a.def.runsOnce() && usersCode && logged != nil && logged.BadRecordLimit().None() && !before &&
+		slices.ContainsFunc(b.validRuns(job), rerun) {
 		b.fail("%v runs twice in a job without retries", a.Range)
 	}
 	f := a.flaw(b.w)
-	a.run = &run{Range: a.Range, fence: a.Fence, kind: a.Kind, class: model.ClassExpired, hangs: f != nil && f.kind == hangs, began: b.w.now}
+	a.run = &run{
+		Range: a.Range, fence: a.Fence, kind: a.Kind, class: model.ClassExpired,
+		hangs: f != nil && f.kind == hangs, began: b.w.now,
+	}
 	// The records after the stop get no call, so leave them out of the attempt's range.
 	if a.stop != nil {
 		a.run.To = model.Position(max(a.stop.Position, a.stop.FailedTo))

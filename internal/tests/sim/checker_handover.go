@@ -27,7 +27,11 @@ func newHandover(s *state.State, c ledger.Config, at model.Time) handover {
 	if c.InProcessWorker {
 		return handover{}
 	}
-	return handover{lastJob: s.LastJobID, facts: s.FactCount, until: at.Add(min(c.FailoverGrace, c.Fleet.ReconnectTimeout)), missing: slices.Clone(s.KnownWorkers)}
+	return handover{
+		lastJob: s.LastJobID, facts: s.FactCount,
+		until:   at.Add(min(c.FailoverGrace, c.Fleet.ReconnectTimeout)),
+		missing: slices.Clone(s.KnownWorkers),
+	}
 }
 
 // note updates h for the events that end the wait for a worker.

@@ -251,7 +251,8 @@ func combiner(has bool) *workpb.Step {
 func (w *world) drawSettings() *facts.JobSettings {
 	s := &facts.JobSettings{
 		Priority: int32(w.maybeNumber(0.5, -1, 1)), User: one(w, []string{"", "ann", "bob"}), ReadOnce: w.chance(0.2),
-		StartDelay: model.DurationOrNil(w.maybeDuration(0.2, 10*time.Second)), Retention: model.DurationOrNil(w.maybeDuration(0.2, 10*time.Minute)),
+		StartDelay:  model.DurationOrNil(w.maybeDuration(0.2, 10*time.Second)),
+		Retention:   model.DurationOrNil(w.maybeDuration(0.2, 10*time.Minute)),
 		MaxAttempts: uint32(w.maybeNumber(0.3, 1, 6)), MaxBad: w.drawAllowance(),
 		Limits: &pb.Limits{
 			Deadline:    model.DurationOrNil(w.maybeDuration(0.1, time.Minute)),

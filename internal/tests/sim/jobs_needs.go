@@ -67,7 +67,9 @@ func rateOf(s *facts.JobSettings, step uint32) *pb.Rate {
 func (k *worker) askPermits(a *attempt) {
 	step := stepOf(a.def.settings, a.Range.Stage)
 	if l := k.link; l != nil && k.machine.IsAttached() && rateOf(a.def.settings, step) != nil {
-		e := ledger.PermitsRequested{Worker: k.id, Session: model.SessionID(l.session), Job: a.Range.Job, Step: step, Calls: k.w.pick(1, 20)}
+		e := ledger.PermitsRequested{
+			Worker: k.id, Session: model.SessionID(l.session), Job: a.Range.Job, Step: step, Calls: k.w.pick(1, 20),
+		}
 		l.send(func() { l.leader.step(e) })
 	}
 }

@@ -313,11 +313,12 @@ func (b *checker) checkPartner(l *leader, g ledger.Grant) {
 // checkRepair checks that a survivor was asked for a repair in its current session, if the leader has forgotten the
 // other worker or has seen its new process.
 func (b *checker) checkRepair(l *leader, object string, survivor, other *workpb.ShuffleServer) {
-	if v, isKnown := l.ledger.WorkerView(model.WorkerID(other.Worker), 0); isKnown && (!v.IsAttached || v.Incarnation == other.Incarnation) {
+	v, isKnown := l.ledger.WorkerView(model.WorkerID(other.Worker), 0)
+	if isKnown && (!v.IsAttached || v.Incarnation == other.Incarnation) {
 		return
 	}
 	id := model.WorkerID(survivor.Worker)
-	v, isKnown := l.ledger.WorkerView(id, 0)
+	v, isKnown = l.ledger.WorkerView(id, 0)
 	hasCopy := isKnown && v.IsAttached && v.Incarnation == survivor.Incarnation
 	if hasCopy && !slices.Contains(l.repairs, ledger.RepairOutput{Worker: id, Session: v.Worker.Session, Object: object}) {
 		b.fail("%s has the last copy of %s, but was not asked to repair it", id, object)

@@ -218,7 +218,8 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 func (c *client) finish() {
 	c.pending = true
 	switch j := c.w.checker.durable.Job(c.id); {
-	case j != nil && j.CanReopen() && (c.retries == 0 || j.IsSendingResult() || j.SuspendedRetry != nil && c.retries == 1) && c.w.chance(0.7):
+	case j != nil && j.CanReopen() &&
+		(c.retries == 0 || j.IsSendingResult() || j.SuspendedRetry != nil && c.retries == 1) && c.w.chance(0.7):
 		c.retries++
 		c.readTo = 0
 		c.result = nil

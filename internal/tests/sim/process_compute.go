@@ -172,7 +172,9 @@ func (k *worker) deadLetter(a *attempt) *workpb.Outcome {
 // addDeadLetters adds dead letters to an outcome.
 func (k *worker) addDeadLetters(a *attempt, o *workpb.Outcome, from, to int) {
 	p := piece{From: uint32(from), To: uint32(to), Attempt: a.attemptID()}
-	o.DeadLetters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: o.Counters.GetRecordsSkipped(), InlineData: p.encode()}
+	o.DeadLetters = &workpb.Output{
+		Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: o.Counters.GetRecordsSkipped(), InlineData: p.encode(),
+	}
 }
 
 // attemptID encodes the lease's term and number.
@@ -205,7 +207,9 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 		return failure(model.ClassFatal, "too many bad records")
 	}
 	if f := d.flawIn(from, to); f != nil && (f.kind != needsMemory || a.Slots < 2) {
-		class := [flawKinds]model.OutcomeClass{fails: model.ClassRetryable, badData: model.ClassBadData, needsMemory: model.ClassKilledMemory}
+		class := [flawKinds]model.OutcomeClass{
+			fails: model.ClassRetryable, badData: model.ClassBadData, needsMemory: model.ClassKilledMemory,
+		}
 		return failure(class[f.kind], fmt.Sprint("it breaks by harm", f.kind))
 	}
 	skippedInvocations := d.calls.skipped[a.attemptID()]

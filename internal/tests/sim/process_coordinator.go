@@ -189,7 +189,9 @@ func (w *world) leader() *coordinator {
 
 // recordGossip records the gossip state of a worker.
 func (c *coordinator) recordGossip(g ledger.GossipStateChanged) {
-	i := slices.IndexFunc(c.gossipStates, func(o ledger.GossipStateChanged) bool { return o.Worker == g.Worker && o.Incarnation == g.Incarnation })
+	i := slices.IndexFunc(c.gossipStates, func(o ledger.GossipStateChanged) bool {
+		return o.Worker == g.Worker && o.Incarnation == g.Incarnation
+	})
 	if i < 0 {
 		i = len(c.gossipStates)
 		c.gossipStates = append(c.gossipStates, g)

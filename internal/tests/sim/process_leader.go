@@ -139,7 +139,9 @@ func (l *leader) ExecuteOrder(o ledger.Order) {
 	case ledger.Grant:
 		l.grant(o)
 	case ledger.Revoke:
-		l.send(o.Worker, o.Session, session.Response{Revocations: []session.Revocation{{Fence: fence(o.Fence), OnlyIfQueued: o.OnlyIfQueued}}})
+		l.send(o.Worker, o.Session, session.Response{
+			Revocations: []session.Revocation{{Fence: fence(o.Fence), OnlyIfQueued: o.OnlyIfQueued}},
+		})
 	case ledger.AcceptSession:
 		if old := l.links[o.Worker]; old != nil {
 			l.w.checker.checkReplacedLink(l, old)

@@ -208,7 +208,9 @@ func (k *worker) do(e session.Order) {
 }
 
 func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
-	b := ledger.HeartbeatReceived{Worker: k.id, Session: model.SessionID(e.Session), Sequence: e.Sequence, DiskFull: k.diskFull.contains(k.w.now)}
+	b := ledger.HeartbeatReceived{
+		Worker: k.id, Session: model.SessionID(e.Session), Sequence: e.Sequence, DiskFull: k.diskFull.contains(k.w.now),
+	}
 	for _, a := range k.attempts {
 		if e.IncludeProgress {
 			b.Progress = append(b.Progress, &workpb.Progress{

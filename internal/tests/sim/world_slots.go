@@ -232,7 +232,9 @@ func (s *slotWorld) finish(k *slotWorker, item *slotItem) {
 		}
 		o.Plan = &workpb.Plan{
 			Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: int64(j.unleased)}},
-			Stages:    []*workpb.StagePlan{{Steps: []*workpb.Step{step}, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
+			Stages: []*workpb.StagePlan{
+				{Steps: []*workpb.Step{step}, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}},
+			},
 		}
 	}
 	s.step(ledger.OutcomesReported{Worker: k.ID, Session: 1, Outcomes: []*workpb.Outcome{o}})

@@ -145,7 +145,9 @@ func load(ctx context.Context, from store.Store, o *workpb.OverflowObject) ([]by
 
 // Verify checks an object against the hash in its name.
 func Verify(ctx context.Context, from store.Store, object store.Object) error {
-	_, err := load(ctx, from, &workpb.OverflowObject{Object: object.Name, ObjectBytes: object.Size, Sha256: output.OverflowSum(object.Name)})
+	_, err := load(ctx, from, &workpb.OverflowObject{
+		Object: object.Name, ObjectBytes: object.Size, Sha256: output.OverflowSum(object.Name),
+	})
 	return err
 }
 

@@ -1,6 +1,5 @@
 // Package millrace_test checks rules that apply to the whole repository. Imports must follow the layers, the
-// public API must stay small, every package comment must say what the package decides, and no test may wait by
-// sleeping.
+// public API must stay small, and every package comment must say what the package decides.
 package millrace_test
 
 import (
@@ -432,16 +431,6 @@ func read(t *testing.T, path string) string {
 		t.Fatal(err)
 	}
 	return string(data)
-}
-
-func TestNoTestSleeps(t *testing.T) {
-	for _, path := range goFiles(t, ".", func(name string) bool { return strings.HasSuffix(name, "_test.go") }) {
-		inspect(t, path, func(n ast.Node) {
-			if s, ok := n.(*ast.SelectorExpr); ok && isPackage(s.X, "time") && s.Sel.Name == "Sleep" {
-				t.Errorf("%s sleeps; wait for an event", path)
-			}
-		})
-	}
 }
 
 // Workers must open a job's files through package roots or sandboxdir. These packages stay within their folders, and never

@@ -123,7 +123,7 @@ func (c *smallMTUConn) Write(p []byte) (int, error) {
 }
 
 // advance lets time pass on the fake clock of synctest.
-func advance(d time.Duration) { <-time.After(d) }
+func advance(d time.Duration) { time.Sleep(d) }
 
 func succeed(context.Context) error { return nil }
 

@@ -43,7 +43,7 @@ func TestReportPool_ReportsAreBoundedAndExpire(t *testing.T) {
 		if n := len(list.Pools[0].Reason); n > 2*maxPoolReasonBytes {
 			t.Errorf("a reason has %d bytes", n)
 		}
-		<-time.After(3 * time.Minute) // virtual time
+		time.Sleep(3 * time.Minute) // virtual time
 		must.OK(w, report(&pb.Pool{Name: "more", Max: 1}))
 	})
 }

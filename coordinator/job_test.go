@@ -290,12 +290,12 @@ func TestWatchJob_CoalescesUpdates(t *testing.T) {
 		started := time.Now()
 		for _, l := range leases[:batches-1] {
 			f.completeLease(l, "")
-			<-time.After(10 * time.Millisecond) // fake time
+			time.Sleep(10 * time.Millisecond) // fake time
 		}
 		if n, most := len(states), int(time.Since(started)/minWatchUpdateInterval)+2; n < 5 || n > most {
 			t.Errorf("got %d updates in %v, want 5 to %d", n, time.Since(started), most)
 		}
-		<-time.After(time.Second)
+		time.Sleep(time.Second)
 		f.completeLease(leases[batches-1], "")
 		ended := time.Now()
 		var last *pb.Job

@@ -28,7 +28,7 @@ func withStoreService(t *testing.T, test func(*testing.T, *guardedServer)) {
 // startUpload opens an upload, and sends one chunk after a delay.
 func startUpload(t *testing.T, conn *grpc.ClientConn, delay time.Duration, size int) workpb.StoreService_CreateObjectClient {
 	stream := must.Get(workpb.NewStoreServiceClient(conn).CreateObject(t.Context()))
-	<-time.After(delay) // on the fake clock
+	time.Sleep(delay) // on the fake clock
 	must.OK(t, stream.Send(&workpb.CreateObjectRequest{Name: "jobs/1/" + rand.Text(), Data: make([]byte, size)}))
 	return stream
 }

@@ -212,7 +212,7 @@ func TestReadPermits_IdleStreamsDoNotBlockOtherCalls(t *testing.T) {
 			if err := conn.Invoke(t.Context(), pb.JobService_UploadFile_FullMethodName, &pb.UploadFileRequest{}, &pb.UploadFileResponse{}); err != nil {
 				t.Errorf("an upload, beside idle streams of %s: %v", idle, err)
 			}
-			<-time.After(time.Hour) // advances the fake clock of synctest
+			time.Sleep(time.Hour) // advances the fake clock of synctest
 			if n := usageWhenIdle(g.gate.readPermitBudget); n != 0 {
 				t.Fatalf("after an hour, idle streams of %s hold %d permits", idle, n)
 			}
@@ -252,7 +252,7 @@ func TestLargeSubmission_FailsOnLateOrMismatchedChunks(t *testing.T) {
 			}
 			for _, piece := range pieces {
 				if piece == pause {
-					<-time.After(receiveGracePeriod) // advances the fake clock of synctest
+					time.Sleep(receiveGracePeriod) // advances the fake clock of synctest
 				}
 				// Ignore the error, because RecvMsg returns it too.
 				_ = stream.Send(piece)

@@ -229,7 +229,7 @@ func (h slowLogStore) Create(ctx context.Context, name string, content io.Reader
 	if strings.HasPrefix(name, "log/") {
 		select {
 		case h.entries <- name:
-			<-time.After(400 * time.Millisecond)
+			time.Sleep(400 * time.Millisecond)
 		default:
 		}
 	}

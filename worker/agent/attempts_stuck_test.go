@@ -29,10 +29,10 @@ func TestLease_StuckAttemptRestartsWorker(t *testing.T) {
 			r.runnerCtx.Store(&ctx)
 			a.attemptsByFence = map[session.Fence]*activeAttempt{{LeaseNumber: 7}: r}
 			go a.watchForStuckAttempts(t.Context().Done())
-			<-time.After(runs) // in virtual time
+			time.Sleep(runs) // in virtual time
 			r.runnerCtx.Store(nil)
 			cancel()
-			<-time.After(2 * attemptStopTimeout)
+			time.Sleep(2 * attemptStopTimeout)
 			synctest.Wait()
 
 			attach := a.addCrashReport(&workpb.Attach{})

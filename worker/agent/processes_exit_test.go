@@ -49,7 +49,7 @@ func TestProcessExit_WaitSuspendsBatchTimeout(t *testing.T) {
 		go func() {
 			ran <- w.newPythonStep(2, 1000).Run(ctx, &processor.Attempt{LeasedGPUs: 1, Last: func() {}}, processor.Input{}, nil)
 		}()
-		<-time.After(time.Minute)
+		time.Sleep(time.Minute)
 		w.expectEvents("")
 		w.completeBothExits()
 		if err := <-ran; err != nil || ctx.Err() != nil {

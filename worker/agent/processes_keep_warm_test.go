@@ -137,11 +137,11 @@ func TestKeepWarm_ExpiresAfterLastJob(t *testing.T) {
 		w := &poolFixture{T: t, pool: newProcessPool(1, nil)}
 		for job := range uint64(3) {
 			w.runJobAndCloseStep(newWarmJob(job))
-			<-time.After(testKeepWarmDuration - time.Second)
+			time.Sleep(testKeepWarmDuration - time.Second)
 		}
 		w.expectEvents("+0")
 		w.runJobAndCloseStep(newWarmJob(3))
-		<-time.After(testKeepWarmDuration)
+		time.Sleep(testKeepWarmDuration)
 		synctest.Wait()
 		w.expectEvents("-0")
 	})
@@ -255,7 +255,7 @@ func TestKeepWarm_EvictsBlockingProcess(t *testing.T) {
 		"slot": func(w *poolFixture) { w.runBatch(w.newPythonStep(2, 0), 0, func() {}) },
 		"GPU":  func(w *poolFixture) { w.runBatch(w.newPythonStep(2, 1000), 1, func() {}) },
 		"GPU after its expiry": func(w *poolFixture) {
-			<-time.After(2 * testKeepWarmDuration)
+			time.Sleep(2 * testKeepWarmDuration)
 			w.runBatch(w.newPythonStep(2, 1000), 1, func() {})
 		},
 		"ban": func(w *poolFixture) { w.pool.SetBannedUsers([]string{"ann"}) },

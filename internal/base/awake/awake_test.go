@@ -12,7 +12,7 @@ func TestAPauseDelaysATimeout(t *testing.T) {
 		ctx, stop := WithTimeout(t.Context(), time.Hour, nil)
 		defer stop()
 		synctest.Wait()
-		Pause(func() { <-time.After(time.Minute) })
+		Pause(func() { time.Sleep(time.Minute) })
 		if <-ctx.Done(); time.Since(began) != time.Hour+time.Minute {
 			t.Errorf("it came after %v", time.Since(began))
 		}

@@ -60,7 +60,7 @@ func TestWhichConnectionIsClosed(t *testing.T) {
 						t.Errorf("%s: connection %d is not as in %s", c.arrive, i, want)
 					}
 				}
-				<-time.After(handshakeTimeout + time.Second)
+				time.Sleep(handshakeTimeout + time.Second)
 			}
 			for _, conn := range conns {
 				l.Closed(conn.from)

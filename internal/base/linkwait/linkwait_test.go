@@ -9,7 +9,7 @@ import (
 )
 
 // pass lets the fake clock of a synctest bubble advance.
-func pass(seconds time.Duration) { <-time.NewTimer(seconds * time.Second).C }
+func pass(seconds time.Duration) { time.Sleep(seconds * time.Second) }
 
 func expect(t *testing.T, m *Meter, seconds time.Duration, link Link) {
 	t.Helper()

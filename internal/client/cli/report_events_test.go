@@ -244,7 +244,7 @@ func TestOneSignalEndsACommandWhoseEventsAreNotRead(t *testing.T) {
 func TestABlockedTaskIsAbandonedOnlyAfterASignal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
-		slow := func() error { <-time.After(time.Hour); return io.EOF }
+		slow := func() error { time.Sleep(time.Hour); return io.EOF }
 		if err := abandonAfter(ctx, time.Second, slow); !errors.Is(err, io.EOF) {
 			t.Errorf("without a signal: %v", err)
 		}

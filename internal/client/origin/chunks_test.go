@@ -22,7 +22,7 @@ func TestOnlyALinkThatMakesAStreamWaitIsWorthCompression(t *testing.T) {
 			var sent []byte
 			ofRun.Store(c.sentBefore)
 			p := newPacker(&ofRun, func(data []byte) error {
-				<-time.After(c.wait)
+				time.Sleep(c.wait)
 				sent = append(sent, data...)
 				return nil
 			})

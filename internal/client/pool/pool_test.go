@@ -96,7 +96,7 @@ func (w *world) lock() (unlock func()) {
 // after advances the time, and checks the total number of starts so far.
 func (w *world) after(d time.Duration, starts int) {
 	w.Helper()
-	w.unlocked(func() { <-time.After(d); synctest.Wait() })
+	w.unlocked(func() { time.Sleep(d); synctest.Wait() })
 	w.equal("starts", len(w.workers), starts)
 }
 

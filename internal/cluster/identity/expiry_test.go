@@ -28,7 +28,7 @@ func TestReloader_WarnsOfExpiryUntilCertificateIsReplaced(t *testing.T) {
 		r.StartLogging(slog.New(slog.NewTextHandler(&log, nil)))
 		wantWarnings := func(after time.Duration, soon, expired int) {
 			t.Helper()
-			<-time.After(after)
+			time.Sleep(after)
 			synctest.Wait()
 			r.mu.Lock()
 			defer r.mu.Unlock()

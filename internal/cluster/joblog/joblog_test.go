@@ -53,7 +53,7 @@ func TestWriter_FlushesPromptlyIntoFewObjects(t *testing.T) {
 		b.Append(leaseForJob(1), "1", 7, 1, []byte("two\n"))
 		b.Append(leaseForJob(1), "1", 8, 2, []byte("three\xff\n"))
 		b.Append(leaseForJob(2), "1", 1, 1, []byte("other\n"))
-		<-time.After(minFlushDelay + 1)
+		time.Sleep(minFlushDelay + 1)
 		synctest.Wait()
 		if text, _ := readJobLog(t, in, 1); text != "w1 1/7#1: one\ntwo\nw1 1/8#2: three\uFFFD\n" {
 			t.Errorf("it has %q", text)
@@ -61,7 +61,7 @@ func TestWriter_FlushesPromptlyIntoFewObjects(t *testing.T) {
 		const hour = 3600
 		for range hour {
 			b.Append(leaseForJob(1), "1", 9, 1, []byte("again\n"))
-			<-time.After(time.Second)
+			time.Sleep(time.Second)
 		}
 		b.EndJob(1)
 		b.Close()
@@ -101,14 +101,14 @@ func TestWriter_StoreOutageLeavesOneLossNotice(t *testing.T) {
 		b := New("w1", in, slog.New(slog.DiscardHandler))
 		defer b.Close()
 		b.Append(leaseForJob(1), "1", 1, 1, []byte("before\n"))
-		<-time.After(10 * time.Second)
+		time.Sleep(10 * time.Second)
 		in.Set(storetest.Odds{Fail: 1})
 		for batch := range uint64(4) {
 			b.Append(leaseForJob(1), "1", 2+batch, 1, []byte("lost\n"))
-			<-time.After(5 * time.Second)
+			time.Sleep(5 * time.Second)
 		}
 		in.Set(storetest.Odds{})
-		<-time.After(10 * time.Second)
+		time.Sleep(10 * time.Second)
 		want := "w1 1/1#1: before\nw1 1/2#1: " + lostOutputNotice
 		if text, _ := readJobLog(t, in, 1); text != want {
 			t.Errorf("after the outage: got %q, want %q", text, want)
@@ -144,7 +144,7 @@ func TestWriter_TriesLossNoticeOnceAfterJobEnds(t *testing.T) {
 			defer b.Close()
 			b.Append(leaseForJob(1), "1", 1, 1, []byte("lost\n"))
 			b.EndJob(1)
-			<-time.After(time.Hour)
+			time.Sleep(time.Hour)
 			if text, _ := readJobLog(t, in, 1); text != want {
 				t.Errorf("after %d failures: got %q, want %q", failures, text, want)
 			}

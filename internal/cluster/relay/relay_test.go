@@ -49,7 +49,7 @@ func withTestRelay(t *testing.T, test func(*testRelay)) {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() {
-			<-time.After(2 * closeGracePeriod)
+			time.Sleep(2 * closeGracePeriod)
 			r.server.mu.Lock()
 			if len(r.server.callsByJobID) > 0 {
 				t.Errorf("%d jobs still have calls", len(r.server.callsByJobID))

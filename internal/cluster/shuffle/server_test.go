@@ -211,7 +211,7 @@ func TestSlowestPeer_SplitsOverlappingWaitTime(t *testing.T) {
 		var o AttemptStore
 		time.AfterFunc(2*time.Second, o.peerWaits.beginWait("fast"))
 		time.AfterFunc(10*time.Second, o.peerWaits.beginWait("slow"))
-		<-time.After(time.Minute)
+		time.Sleep(time.Minute)
 		if slowest, share := o.SlowestPeer(); slowest != "slow" || share != 0.9 {
 			t.Errorf("got %q with the share %v", slowest, share)
 		}

@@ -14,7 +14,7 @@ import (
 )
 
 // pass lets the fake clock of a synctest bubble advance.
-func pass(d time.Duration) { <-time.NewTimer(d).C }
+func pass(d time.Duration) { time.Sleep(d) }
 
 // linkedStore is a store behind a simulated slow link. The link transfers one piece each second, in the order of
 // the offsets.

@@ -19,7 +19,7 @@ type slowFiles struct{}
 func (slowFiles) Traits() connector.Traits { return connector.Traits{Layout: connector.Files} }
 
 func (slowFiles) List(_ context.Context, r connector.Request) (*connector.Listing, error) {
-	<-time.NewTimer(time.Second / time.Duration(len(r.Table))).C
+	time.Sleep(time.Second / time.Duration(len(r.Table)))
 	r.Files.Note(&pb.Note{Kind: r.Table, Text: r.Table})
 	return &connector.Listing{}, nil
 }

@@ -150,7 +150,7 @@ func TestAFailedRemovalIsRepeated(t *testing.T) {
 			t.Fatal("the first removal has succeeded")
 		}
 		must.OK(t, os.MkdirAll(f.Path("new"), 0o700))
-		<-time.After(2 * retryAfter)
+		time.Sleep(2 * retryAfter)
 		if left := must.Get(filepath.Glob(parent + "/*/*")); len(left) != 1 || left[0] != f.Path("new") {
 			t.Errorf("got %q, want only the new folder", left)
 		}

@@ -17,7 +17,7 @@ func TestWriteDetector_LimitsItsTime(t *testing.T) {
 		must.OK(t, must.Get(folder.Create(name, 0o600)).Close())
 		var detector WriteDetector
 		search := func(what string, perEntry time.Duration, want string) {
-			if got := detector.FindFile(folder, func(string) bool { <-time.After(perEntry); return false }); got != want {
+			if got := detector.FindFile(folder, func(string) bool { time.Sleep(perEntry); return false }); got != want {
 				t.Errorf("%s found %q, want %q", what, got, want)
 			}
 		}
@@ -26,7 +26,7 @@ func TestWriteDetector_LimitsItsTime(t *testing.T) {
 		search("the search after a quick one", time.Millisecond, name)
 		search("a slow search", maxSearchTime/2, "")
 		search("the search after a slow one", 0, "")
-		<-time.After(searchShare * maxSearchTime)
+		time.Sleep(searchShare * maxSearchTime)
 		search("a later search", 0, name)
 	})
 }

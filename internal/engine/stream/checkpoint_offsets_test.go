@@ -86,7 +86,7 @@ func TestDeletedFilesAreForgotten(t *testing.T) {
 			if err := k.save(t.Context(), io.Discard); err != nil || len(k.Positions) != want {
 				t.Errorf("positions %v, want %d: %v", k.Positions, want, err)
 			}
-			<-time.After(forgetAfter / 2)
+			time.Sleep(forgetAfter / 2)
 		}
 		if len(k.clock.Highs)+len(k.Missing) > 0 {
 			t.Errorf("the checkpoint still has %v and %v", k.clock.Highs, k.Missing)

@@ -25,7 +25,7 @@ type slowStore struct {
 
 func (s *slowStore) Write(p []byte) (int, error) {
 	if s.writes++; s.writes == 2 {
-		<-time.After(2 * time.Second)
+		time.Sleep(2 * time.Second)
 	}
 	return s.bytesOf.Write(p)
 }
@@ -48,7 +48,7 @@ func TestResultsGoOnDuringACheckpoint(t *testing.T) {
 			defer step.Close()
 			a, first, read, ended := attempt(0, 1), &slowStore{}, int64(0), false
 			a.Read, a.Last = func(records, _ int64) { read += records }, func() { ended = true }
-			a.FinishOutput = func() error { <-time.After(time.Second); return nil }
+			a.FinishOutput = func() error { time.Sleep(time.Second); return nil }
 			if err := step.Run(t.Context(), a, checkpointOf(nil), first); err != nil || len(to.rows) != 5 || read != 2 {
 				t.Fatalf("the first lease wrote %v and counted %d records, want 5 rows and 2: %v", to.rows, read, err)
 			}

@@ -49,7 +49,7 @@ func (s *slowCopy) Run(ctx context.Context, _ *processor.Attempt, in processor.I
 		}
 	}
 	s.rows.Add(rows)
-	<-time.After(time.Duration(rows) * 20 * time.Millisecond)
+	time.Sleep(time.Duration(rows) * 20 * time.Millisecond)
 	return nil
 }
 
@@ -119,7 +119,7 @@ func TestUnreliableExecutors(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				// Advance the virtual clock past the records' times, because records from the future close no
 				// window.
-				<-time.After(time.Until(time.Unix(1_600_000_000, 0)))
+				time.Sleep(time.Until(time.Unix(1_600_000_000, 0)))
 				var lock sync.Mutex
 				r := rand.New(rand.NewPCG(seed, 3))
 				fate := func() (time.Duration, bool) {

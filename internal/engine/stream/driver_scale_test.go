@@ -36,7 +36,7 @@ func (s *stamps) Run(ctx context.Context, _ sources.Text, _ sources.Positions, t
 		if time.Now().Before(s.change) {
 			rate = s.before
 		}
-		<-time.After(time.Second / time.Duration(rate))
+		time.Sleep(time.Second / time.Duration(rate))
 	}
 	return err
 }
@@ -63,7 +63,7 @@ func (s *service) Run(ctx context.Context, a *processor.Attempt, in processor.In
 	}
 	for line := range strings.Lines(text.String()) {
 		a.Read(1, int64(len(line)))
-		<-time.After(20 * time.Millisecond * time.Duration(max(s.callers.Load(), s.capacity)) / time.Duration(s.capacity))
+		time.Sleep(20 * time.Millisecond * time.Duration(max(s.callers.Load(), s.capacity)) / time.Duration(s.capacity))
 	}
 	_, err := io.WriteString(out, text.String())
 	return err
@@ -85,7 +85,7 @@ func (*ageSink) Fence(context.Context) ([]byte, error) { return nil, nil }
 func (*ageSink) Close() error                          { return nil }
 
 func (s *ageSink) Commit(_ context.Context, r *sink.Results, _ []byte) error {
-	<-time.After(5 * time.Millisecond)
+	time.Sleep(5 * time.Millisecond)
 	first, _, _ := strings.Cut(string(r.Text), "\n")
 	stamp, err := strconv.ParseInt(first, 10, 64)
 	if time.Now().After(s.from) {

@@ -32,7 +32,7 @@ type feed struct {
 
 func (f *feed) Run(ctx context.Context, _ sources.Text, from sources.Positions, to *sources.Buffer) error {
 	size := int64(len(f.sample))
-	for at := from["f"]; ctx.Err() == nil; <-time.After(20 * time.Millisecond) {
+	for at := from["f"]; ctx.Err() == nil; time.Sleep(20 * time.Millisecond) {
 		for ; at < f.records.Load()*size; at += size {
 			if err := to.Put(ctx, sources.Piece{Fragment: "f", Name: "f", From: at, To: at + size, Text: slices.Clone(f.sample), Came: time.Now()}); err != nil {
 				return err

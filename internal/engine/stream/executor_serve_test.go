@@ -85,7 +85,7 @@ func (r *rig) makeStep(*workpb.Step) (processor.Step, error) {
 		if call := r.calls[n].Add(1); r.fails != nil && r.fails(n, int(call)) {
 			return errors.New("refused")
 		}
-		<-time.After(time.Second)
+		time.Sleep(time.Second)
 		emit(line)
 		return nil
 	}))

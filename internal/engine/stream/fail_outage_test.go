@@ -189,7 +189,7 @@ func (n *night) pass(t *testing.T, slots uint32) (err error) {
 			n.wanted = max(n.wanted, status.WantedSlots)
 			for ; granted < max(min(n.wanted, slots), uint32(n.executors+1)); granted++ {
 				executors.Go(func() {
-					for <-time.After(300 * time.Millisecond); s.Run(ctx, n.attempt(true), processor.Input{}, nil) == nil; {
+					for time.Sleep(300 * time.Millisecond); s.Run(ctx, n.attempt(true), processor.Input{}, nil) == nil; {
 					}
 				})
 			}

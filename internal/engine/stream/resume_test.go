@@ -114,7 +114,7 @@ func TestWindowsWaitForTheSourceToStart(t *testing.T) {
 		from.epochs = append(from.epochs, nil, nil, from.epochs[0])
 		time.AfterFunc(2*time.Second, func() { close(r.stop) })
 		r.next(perWindow, from)
-		<-time.After(time.Hour)
+		time.Sleep(time.Hour)
 		r.stop = nil
 		if got := r.next(perWindow, from); got != "a=2" {
 			t.Errorf("got %q, want a=2", got)
@@ -248,7 +248,7 @@ type slowListing struct {
 func (s *slowListing) Run(ctx context.Context, text sources.Text, from sources.Positions, to *sources.Buffer) error {
 	for _, name := range s.fragments {
 		to.Expect(name)
-		<-time.After(s.pause)
+		time.Sleep(s.pause)
 	}
 	return s.script.Run(ctx, text, from, to)
 }

@@ -38,7 +38,7 @@ type frozen struct {
 func (f frozen) Read(p []byte) (int, error) {
 	n, err := f.Conn.Read(p)
 	if now := time.Now(); now.After(f.from) && now.Before(f.to) {
-		<-time.After(f.to.Sub(now))
+		time.Sleep(f.to.Sub(now))
 	}
 	return n, err
 }
@@ -101,7 +101,7 @@ func outage(t *testing.T, brokers int, partition func(second int) int32) {
 	producing.Go(func() {
 		for half := range 60 {
 			at := start.Add(time.Duration(half) * time.Second / 2)
-			<-time.After(time.Until(at))
+			time.Sleep(time.Until(at))
 			if p := partition(half / 2); p >= 0 {
 				want[at.UTC().Truncate(10*time.Second).Format(time.DateTime)]++
 				value := fmt.Appendf(nil, `{"ts":"%s"}`, at.UTC().Format(time.DateTime))
@@ -155,7 +155,7 @@ func (s *stalling) Run(ctx context.Context, _ sources.Text, _ sources.Positions,
 					return
 				}
 				if to.Rest(name); i == 0 && strings.Contains(s.stalls, name) {
-					<-time.After(2 * time.Minute)
+					time.Sleep(2 * time.Minute)
 				}
 			}
 		})

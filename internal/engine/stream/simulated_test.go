@@ -124,7 +124,7 @@ func (s *simulation) produce() {
 			}
 		})
 		if random.IntN(3) == 0 {
-			<-time.After(time.Duration(random.IntN(1000)) * time.Millisecond)
+			time.Sleep(time.Duration(random.IntN(1000)) * time.Millisecond)
 		}
 	}
 	if err := client.Flush(context.Background()); err != nil {
@@ -181,7 +181,7 @@ func (s *simulation) keep(ctx context.Context, again func() processor.Step, told
 		case <-abandoned:
 			old, longer := step, time.Duration(s.random.IntN(2))*5*time.Second
 			s.running.Go(func() {
-				<-time.After(longer) // the old driver may not know yet that it was replaced
+				time.Sleep(longer) // the old driver may not know yet that it was replaced
 				kill()
 				<-ended
 				old.Close()

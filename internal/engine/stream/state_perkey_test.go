@@ -189,7 +189,7 @@ func TestOnlySilentKeysExpire(t *testing.T) {
 						p.lease()
 					}
 					p.leave()
-					<-time.After(time.Hour)
+					time.Sleep(time.Hour)
 				}
 				got := ""
 				for _, row := range to.rows {

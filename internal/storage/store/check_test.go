@@ -25,7 +25,7 @@ type unfitStore struct {
 func (s unfitStore) Create(ctx context.Context, name string, content io.Reader) error {
 	_, err := s.Memory.Read(ctx, name, 0, 0)
 	free := errors.Is(err, store.ErrMissing)
-	<-time.After(20 * time.Millisecond)
+	time.Sleep(20 * time.Millisecond)
 	if s.overwrites || s.checksFirst && free {
 		s.Memory.Delete(ctx, name) //nolint:errcheck // it can't fail
 	}
@@ -54,7 +54,7 @@ func TestCheckDeletesStaleObjects(t *testing.T) {
 			if err := m.Create(t.Context(), name, strings.NewReader("")); err != nil {
 				t.Fatal(err)
 			}
-			<-time.After(23 * time.Hour)
+			time.Sleep(23 * time.Hour)
 		}
 		if err := store.Check(t.Context(), m); err != nil {
 			t.Fatal(err)

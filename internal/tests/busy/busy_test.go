@@ -36,11 +36,11 @@ func TestThePageOfABusyClusterIsSmallAndWritesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		objects := &countingStore{Store: store.NewMemory()}
 		err := With(t.Context(), objects, func(c *Cluster) error {
-			<-time.After(time.Minute) // wait a minute of fake time, so that the log's last writes finish
+			time.Sleep(time.Minute) // wait a minute of fake time, so that the log's last writes finish
 			before := objects.writes.Load()
 			checkAnswers(t, c)
 			checkViews(t, c)
-			<-time.After(5 * time.Second)
+			time.Sleep(5 * time.Second)
 			if n := objects.writes.Load() - before; n != 0 || before == 0 {
 				t.Errorf("the page wrote %d objects, and the jobs %d", n, before)
 			}

@@ -42,7 +42,7 @@ type leadership struct {
 // awaitHealthy waits until both coordinators agree on the leader, and the given workers are ready.
 func (s *netCluster) awaitHealthy(workers ...string) leadership {
 	s.Helper()
-	for began := time.Now(); ; <-time.After(callInterval) {
+	for began := time.Now(); ; time.Sleep(callInterval) {
 		roles, err := s.checkHealth(workers)
 		if err == nil {
 			return roles
@@ -110,7 +110,7 @@ func (r *chaosRound) startCalls(duration time.Duration) (wait func() callCounts)
 	var calls sync.WaitGroup
 	for i := range total {
 		calls.Go(func() {
-			<-time.After(time.Duration(i) * callInterval)
+			time.Sleep(time.Duration(i) * callInterval)
 			ctx, cancel := context.WithTimeout(r.Context(), callTimeout)
 			defer cancel()
 			if _, err := r.client.List(ctx, 1); err == nil {

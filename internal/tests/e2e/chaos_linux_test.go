@@ -142,7 +142,7 @@ func (r *chaosRound) runStorm(draw *rand.Rand) (waves []chaosWave) {
 		r.recordEvent("for %v, while %s leads term %d: %q", length, roles.leader, roles.term, faults)
 		repair := r.injectFaults(roles, faults...)
 		waitForCalls := r.startCalls(length)
-		<-time.After(length)
+		time.Sleep(length)
 		repair()
 
 		paused := time.After(pause)

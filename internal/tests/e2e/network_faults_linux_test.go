@@ -76,7 +76,7 @@ func TestNetwork_PartitionedWorkerLosesLeasesAndRejoins(t *testing.T) {
 			s.eventually("what w1 holds is taken back", func() bool { return s.leaseCount("w1") == 0 })
 			t.Logf("taken back after %v", time.Since(began))
 			held["w2"].pass()
-			<-time.After(netLease - time.Since(began)) // make the outage outlast the lease, however soon it was detected
+			time.Sleep(netLease - time.Since(began)) // make the outage outlast the lease, however soon it was detected
 			// If the packets from w1 were dropped, w1 could not report its outcome, so w2 must repeat the line.
 			if w&outgoing != 0 {
 				s.passUntilRepeated(held["w1"].line, "w2")

@@ -39,7 +39,7 @@ func TestNetwork_IsolatedStandbyDoesNotDeposeBusyLeader(t *testing.T) {
 func TestNetwork_IsolatedStandbyDoesNotDeposeIdleLeader(t *testing.T) {
 	s := newIsolationCluster(t)
 	repair := isolationFault.inject(s, "c2", "")
-	<-time.After(30 * time.Second) // the fault outlasts the timeouts of gossip and keepalive
+	time.Sleep(30 * time.Second) // the fault outlasts the timeouts of gossip and keepalive
 	repair()
 	s.checkElections(map[string]int{"c1": 1, "c2": 0})
 }

@@ -169,7 +169,7 @@ func TestNetwork_UploadSurvivesBriefLeaderOutage(t *testing.T) {
 	id, release := s.submitHeldScript("seq {}", ":::", "500000")
 	s.net.partition("w1", "c1")
 	release()
-	<-time.After(2 * time.Second) // the outage is too short to end the worker's session
+	time.Sleep(2 * time.Second) // the outage is too short to end the worker's session
 	s.net.setPartition("w1", "c1", outgoing|incoming, false)
 	s.wantResult(id, seqOutput(500_000))
 }

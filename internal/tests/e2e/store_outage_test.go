@@ -38,7 +38,7 @@ func TestStore_OutageRepeatsNoItem(t *testing.T) {
 
 	repair := c.breakStore()
 	c.write("go", "")
-	<-time.After(2 * time.Minute) // the length of the fault, which exceeds the limit on failing transfers
+	time.Sleep(2 * time.Minute) // the length of the fault, which exceeds the limit on failing transfers
 	repair()
 
 	c.awaitExit(client, 0, "store")

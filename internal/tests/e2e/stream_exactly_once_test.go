@@ -59,7 +59,7 @@ func produceNumbers(ctx context.Context, t *testing.T, broker string) int {
 // injectRandomFault causes a random fault for a while, and then repairs it.
 func (c *cluster) injectRandomFault(r *rand.Rand, kafka, postgres *testservers.Server, fresh int) string {
 	pause := time.Duration(r.IntN(2000)) * time.Millisecond
-	wait := func() { <-time.After(pause) }
+	wait := func() { time.Sleep(pause) }
 	names := make([]string, 0, len(c.members))
 	for name, p := range c.members {
 		if p.cmd.ProcessState == nil {
@@ -160,7 +160,7 @@ func TestStream_DeliversExactlyOnceUnderRandomFaults(t *testing.T) {
 	// comes waits for a query's expected result as long as the stream makes progress, because the backlog may be
 	// large after an outage.
 	comes := func(query, want string) {
-		for last, since := "", time.Now(); last != want; <-time.After(100 * time.Millisecond) {
+		for last, since := "", time.Now(); last != want; time.Sleep(100 * time.Millisecond) {
 			if now := asks(query); now != last {
 				last, since = now, time.Now()
 			} else if time.Since(since) > defaultWaitTimeout {

@@ -41,7 +41,7 @@ var streamFaults = []struct {
 	{"Kafka is frozen", func(s *streamCluster) {
 		must.OK(s, s.kafka.Signal(syscall.SIGSTOP))
 		// Wait for longer than a request's timeout.
-		<-time.After(12 * time.Second)
+		time.Sleep(12 * time.Second)
 		must.OK(s, s.kafka.Signal(syscall.SIGCONT))
 	}},
 	{"PostgreSQL is killed", func(s *streamCluster) { s.restart(s.postgres) }},

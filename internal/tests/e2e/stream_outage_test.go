@@ -97,7 +97,7 @@ func TestStream_OutlastsServiceOutage(t *testing.T) {
 	}
 	await(".err", "the stream waits")
 	w.eventually("get says that it waits", func() bool { return strings.Contains(w.run("get", job).stdout, "keeps trying") })
-	for began := time.Now(); time.Since(began) < *outageDuration; <-time.After(100 * time.Millisecond) {
+	for began := time.Now(); time.Since(began) < *outageDuration; time.Sleep(100 * time.Millisecond) {
 		send()
 	}
 	os.Remove(w.path("down"))

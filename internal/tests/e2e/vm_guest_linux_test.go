@@ -101,7 +101,7 @@ func (g *guest) connect(t *testing.T, user string) *ssh.Client {
 	}
 
 	config := &ssh.ClientConfig{User: user, HostKeyCallback: ssh.InsecureIgnoreHostKey(), Timeout: time.Second}
-	for deadline := time.Now().Add(defaultWaitTimeout); ; <-time.After(time.Second) {
+	for deadline := time.Now().Add(defaultWaitTimeout); ; time.Sleep(time.Second) {
 		client, err := ssh.Dial("tcp", fmt.Sprintf("10.77.0.1%d:22", g.number), config)
 		if err == nil {
 			g.clients[user] = client

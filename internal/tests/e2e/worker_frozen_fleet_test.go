@@ -39,7 +39,7 @@ func TestWorker_FrozenFleetRecoversWithinAMinute(t *testing.T) {
 	for name := range c.members {
 		c.signalWorker(name, syscall.SIGSTOP)
 	}
-	<-time.After(time.Minute)
+	time.Sleep(time.Minute)
 	if ready := c.countReadyWorkers(); ready > 0 {
 		t.Errorf("%d frozen workers are still ready", ready)
 	}

@@ -34,7 +34,7 @@ func (l *slowLink) Write(b []byte) (int, error) {
 }
 
 func (l *slowLink) ping() (time.Duration, error) {
-	<-time.After(l.backlog() + l.roundTrip)
+	time.Sleep(l.backlog() + l.roundTrip)
 	return 0, nil
 }
 
@@ -72,7 +72,7 @@ func TestPacedDataFillsTheLinkAndNoBuffer(t *testing.T) {
 			if rate, longest := link.fill(link.connect(), 20*time.Second); rate < c.want || longest > 2*time.Second {
 				t.Errorf("%+v: %d bytes per second, and heartbeats wait up to %v", c, rate, longest)
 			}
-			<-time.After(time.Minute) // wait for the last pings to be answered
+			time.Sleep(time.Minute) // wait for the last pings to be answered
 		})
 	}
 }
@@ -87,6 +87,6 @@ func TestPaceFollowsALinkThatSlowsDown(t *testing.T) {
 		if rate, longest := link.fill(conn, 20*time.Second); rate < link.rate*9/10 || longest > 2*time.Second {
 			t.Errorf("%d bytes per second, and heartbeats wait up to %v", rate, longest)
 		}
-		<-time.After(time.Minute)
+		time.Sleep(time.Minute)
 	})
 }

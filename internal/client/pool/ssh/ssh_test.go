@@ -67,7 +67,7 @@ func TestHostsAreTriedAgainWithPauses(t *testing.T) {
 				return 0, errors.New("no route")
 			}
 			w.ready()
-			<-time.After(time.Minute)
+			time.Sleep(time.Minute)
 			return time.Minute, errors.New("closed")
 		})
 		defer w.Close()

@@ -149,7 +149,7 @@ func TestAGroupGetsTheOffsetsOfProcessedRecords(t *testing.T) {
 	withTopic(t, func(k *topic) {
 		wantOffset := func(want int64) {
 			k.Helper()
-			<-time.After(2 * partitionsEvery)
+			time.Sleep(2 * partitionsEvery)
 			offsets, err := kadm.NewClient(k.client).FetchOffsets(k.Context(), "g")
 			if got, _ := offsets.Lookup("t", 0); got.At != want {
 				k.Errorf("got the offset %d, want %d: %v", got.At, want, err)
@@ -175,10 +175,10 @@ func TestMessagesArriveUnderBackpressure(t *testing.T) {
 		k.produce("abc", "abc")
 		defer k.start()()
 		for range 10 {
-			<-time.After(time.Second)
+			time.Sleep(time.Second)
 			k.produce("abc")
 		}
-		<-time.After(time.Second)
+		time.Sleep(time.Second)
 		if arrived, backlog := k.buffer.Flow(); arrived != 40 || backlog != 48 {
 			k.Errorf("%d bytes arrived and %d wait, want 40 and 48", arrived, backlog)
 		}
@@ -200,7 +200,7 @@ func TestAnEmptyTopicStarts(t *testing.T) {
 	withTopic(t, func(k *topic) {
 		k.source.Ends = false
 		defer k.start()()
-		<-time.After(time.Second)
+		time.Sleep(time.Second)
 		if fragments := k.buffer.Fragments(); !k.buffer.Started() || len(fragments) != 2 {
 			k.Errorf("started: %v, with the fragments %v; want both partitions", k.buffer.Started(), fragments)
 		}
@@ -212,10 +212,10 @@ func TestANewPartitionIsAnnouncedWithinASecond(t *testing.T) {
 	withTopic(t, func(k *topic) {
 		k.source.Ends = false
 		defer k.start()()
-		<-time.After(time.Second)
+		time.Sleep(time.Second)
 		_, err := kadm.NewClient(k.client).CreatePartitions(k.Context(), 1, "t")
 		must.OK(k, err)
-		<-time.After(time.Second)
+		time.Sleep(time.Second)
 		if fragments := k.buffer.Fragments(); len(fragments) != 3 {
 			k.Errorf("got the fragments %v, want three partitions", fragments)
 		}

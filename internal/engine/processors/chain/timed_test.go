@@ -18,7 +18,7 @@ func slowly(each time.Duration) stepFunc {
 			if n, _ := r.Read(b); n == 0 {
 				break
 			}
-			<-time.After(each) // the test uses a fake clock, so this takes no real time
+			time.Sleep(each) // the test uses a fake clock, so this takes no real time
 			_, err = out.Write(b)
 		}
 		return err

@@ -178,7 +178,7 @@ func TestNothingIsLeftInASandbox(t *testing.T) {
 			return err == nil
 		}
 		// The kernel takes a moment to end a killed process.
-		for began := time.Now(); held(); <-time.After(10 * time.Millisecond) {
+		for began := time.Now(); held(); time.Sleep(10 * time.Millisecond) {
 			if time.Since(began) > 10*time.Second {
 				t.Fatalf("%s leaves a process behind", what)
 			}

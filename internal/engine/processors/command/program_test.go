@@ -41,7 +41,7 @@ type late struct {
 
 func (l *late) Write(p []byte) (int, error) {
 	if !l.waited {
-		<-time.After(pipeGrace + pipeGrace/4)
+		time.Sleep(pipeGrace + pipeGrace/4)
 		l.waited = true
 	}
 	return l.sink.Write(p)

@@ -132,7 +132,7 @@ func TestSlowCallIsShownAndEndsItsBatch(t *testing.T) {
 			rules, shown := processor.NewCalls(processor.CallRules{MayStop: true, For: time.Second}), ""
 			f := Map("slow", func(_ context.Context, line string, _ func(string)) error {
 				if line == "slow" {
-					<-time.After(time.Hour)
+					time.Sleep(time.Hour)
 					shown = rules.Report().SlowRecord
 				}
 				return nil

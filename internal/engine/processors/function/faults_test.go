@@ -251,7 +251,7 @@ func TestASlowFunctionSaysHowFarItIsAndIsStopped(t *testing.T) {
 		ctx, cancel := context.WithCancelCause(t.Context())
 		a, stop, calls := newAttempt(t), errors.New("revoked"), 0
 		f := Map("slow", func(_ context.Context, line string, emit func(string)) error {
-			<-time.After(2 * pulse)
+			time.Sleep(2 * pulse)
 			if calls++; calls == 3 {
 				cancel(stop)
 			}

@@ -83,7 +83,7 @@ func TestARecordOfSeveralLinesWaitsUntilItIsQuiet(t *testing.T) {
 				if step.write != "" {
 					io.WriteString(writer, step.write)
 				}
-				<-time.After(step.wait)
+				time.Sleep(step.wait)
 				synctest.Wait()
 				got := ""
 				for _, piece := range buffer.Take(1<<20, time.Now(), nil) {

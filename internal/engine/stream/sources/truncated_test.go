@@ -16,7 +16,7 @@ func TestATruncatedFileIsReadAgainWithANote(t *testing.T) {
 			f := follow(t, t.TempDir(), nil)
 			wantNote := func(part string) {
 				t.Helper()
-				<-time.After(3 * listEvery)
+				time.Sleep(3 * listEvery)
 				if notes := f.buffer.Lost().Notes; len(notes) != 1 || !strings.Contains(notes[0], part) {
 					t.Errorf("%q: got the notes %q, want one with %q", text, notes, part)
 				}
@@ -66,7 +66,7 @@ func TestAFileGrowsUnderBackpressure(t *testing.T) {
 		for range chunks {
 			synctest.Wait()
 			f.write("app.log", os.O_APPEND, text)
-			<-time.After(2 * listEvery)
+			time.Sleep(2 * listEvery)
 		}
 		// The backlog doesn't include the chunk that has been read but is still waiting for room in the buffer.
 		if arrived, backlog := f.buffer.Flow(); arrived != chunks*chunkBytes || backlog != arrived-chunkBytes {
@@ -82,11 +82,11 @@ func TestAFileTruncatedUnderBackpressureRests(t *testing.T) {
 		f := follow(t, t.TempDir(), nil)
 		synctest.Wait()
 		f.write("app.log", 0, strings.Repeat("1234567\n", (maxBuffer+chunkBytes)/8))
-		<-time.After(3 * listEvery)
+		time.Sleep(3 * listEvery)
 		f.write("app.log", os.O_TRUNC, "x\n")
 		for range 3 {
 			f.buffer.Take(2*maxBuffer, time.Now(), nil)
-			<-time.After(listEvery)
+			time.Sleep(listEvery)
 		}
 		fragments := f.buffer.Fragments()
 		if len(fragments) != 2 || slices.ContainsFunc(slices.Collect(maps.Values(fragments)), time.Time.IsZero) {

@@ -100,7 +100,7 @@ func TestFilesTakeTurns(t *testing.T) {
 func takeRuns(b *Buffer) string {
 	letters := ""
 	for range 20 {
-		<-time.After(listEvery)
+		time.Sleep(listEvery)
 		for _, p := range b.Take(1, time.Now(), nil) {
 			for line := range strings.Lines(string(p.Text)) {
 				letters += line[:1]

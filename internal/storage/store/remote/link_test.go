@@ -70,14 +70,14 @@ func TestWhenACallIsGivenUp(t *testing.T) {
 					if time.Since(began) >= c.failsFor {
 						return nil
 					}
-					<-time.After(c.eachTry)
+					time.Sleep(c.eachTry)
 					return errReset
 				})
 			}()
 			for _, o := range c.outages {
-				<-time.After(o.after)
+				time.Sleep(o.after)
 				link.Detach()
-				<-time.After(o.lasts)
+				time.Sleep(o.lasts)
 				link.Attach(remote.Leader{Term: o.term})
 			}
 			if err := <-result; errors.Is(err, remote.ErrTransferAbandoned) != c.givenUp || !c.givenUp && err != nil {
@@ -116,12 +116,12 @@ const flakyBytes = 1000
 
 func (s flaky) Create(_ context.Context, _ string, content io.Reader) error {
 	_, _ = io.CopyN(io.Discard, content, flakyBytes)
-	<-time.After(time.Minute)
+	time.Sleep(time.Minute)
 	return errReset
 }
 
 func (s flaky) Read(ctx context.Context, name string, offset, _ int64) (io.ReadCloser, error) {
-	<-time.After(time.Minute)
+	time.Sleep(time.Minute)
 	return io.NopCloser(io.MultiReader(must.Get(s.Store.Read(ctx, name, offset, flakyBytes)), iotest.ErrReader(errReset))), nil
 }
 
@@ -143,14 +143,14 @@ func TestOnlyDataThatIsKeptResetsTheCount(t *testing.T) {
 type slowStore struct{ store.Store }
 
 func (s slowStore) Create(ctx context.Context, name string, content io.Reader) error {
-	<-time.After(time.Hour)
+	time.Sleep(time.Hour)
 	return s.Store.Create(ctx, name, content)
 }
 
 func TestSlowUploadsHaveNoDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m, want := store.NewMemory(), text(3<<20)
-		pausing := &trigger{strings.NewReader(want), 2 << 20, func() { <-time.After(time.Hour) }}
+		pausing := &trigger{strings.NewReader(want), 2 << 20, func() { time.Sleep(time.Hour) }}
 		must.OK(t, client(t, slowStore{m}).Create(t.Context(), "jobs/1/o", pausing))
 		if read(t, m, "jobs/1/o", 0, -1) != want {
 			t.Error("the object differs from the sent content")

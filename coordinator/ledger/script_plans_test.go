@@ -86,8 +86,8 @@ func makePlan(a scriptCommand) *workpb.Plan {
 	return made
 }
 
-// parseStageInputs parses a stage's inputs from the word that describes the stage in a script, and returns the rest of the
-// word. The word may have these suffixes:
+// parseStageInputs parses a stage's inputs from the word that describes the stage in a script, and returns the rest of
+// the word. The word may have these suffixes:
 //
 //	@FIRST-COUNT       the stage scans these fragments
 //	*N                 the stage has N partitions

@@ -83,7 +83,7 @@ func (h *harness) step(e ledger.Event) {
 		h.t.Fatalf("after %T, the replica's state is\n%q, want\n%q", e, replica, leader)
 	}
 	for _, job := range h.ledger.State().Jobs {
-		// Call Detail after every step, to check that it works in every state and doesn't affect any decision.
+		// Call JobDetail after every step, to check that it works in every state and doesn't affect any decision.
 		h.ledger.JobDetail(job.ID, h.now)
 	}
 	all := slices.Concat(d.Orders, d.DeferredOrders)

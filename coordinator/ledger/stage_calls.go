@@ -14,9 +14,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// In a stage that calls the user's code for each record, a record may be slow and costly to repeat. So a batch may
-// stop early, when its time is up or a call has failed. The positions before the stop then count as done. The
-// failed record becomes a batch of its own, and the remaining positions become free again.
+// Some stages call the user's code for each record, or for each small group of records. A call may be slow and costly
+// to repeat, so such a stage sizes its batches by the time of its calls, stops as soon as a LIMIT is satisfied, and
+// counts the records that had to be passed to the user's code more than once. Its batches may also end before they
+// reach the end of their range; see stage_early_stop.go.
 
 // callPlan returns the plan's description of how the stage calls the user's code, or nil if the stage makes no such
 // calls.
@@ -40,36 +41,43 @@ func (s *stage) resultUrgency() batching.ResultUrgency {
 	switch {
 	case !s.job.DeliversUnordered(s.job.LastPipelineStage(s.index)):
 		return batching.UrgencyNone
-	case slices.ContainsFunc(s.plan.Steps, func(s *workpb.Step) bool { return s.GetCommand().GetEach() }):
+	case slices.ContainsFunc(s.plan.Steps, invokesPerItem):
 		return batching.UrgencyBatchPerCall
 	}
 	return batching.UrgencyShortBatches
 }
 
-// runsOnlyInvocations returns the value of batching.CallSizer.SparesInvocations. It is false if the stage also has a query or a function,
-// whose start each batch would repeat.
+// invokesPerItem reports whether a step starts a program once for each item.
+func invokesPerItem(step *workpb.Step) bool { return step.GetCommand().GetEach() }
+
+// runsOnlyInvocations reports whether a batch costs little besides its invocations of a program. That is not so if the
+// stage also has a query or a function, whose start each batch would repeat, or if each batch writes a file.
 func (s *stage) runsOnlyInvocations() bool {
 	steps := s.plan.GetSteps()
-	isInvocation := func(s *workpb.Step) bool { return s.GetCommand().GetEach() }
 	isCostly := func(s *workpb.Step) bool { return s.GetSql() != nil || s.GetPython() != nil || s.GetFunction() != nil }
 	writesFiles := s.plan.GetOutput() == workpb.OutputKind_OUTPUT_KIND_FILES
-	return slices.ContainsFunc(steps, isInvocation) && !slices.ContainsFunc(steps, isCostly) && !writesFiles
+	return slices.ContainsFunc(steps, invokesPerItem) && !slices.ContainsFunc(steps, isCostly) && !writesFiles
 }
 
-// batchesCanEndEarly reports whether the stage's batches may end early.
+// batchesCanEndEarly reports whether a worker may report a batch as done up to some record, and leave the rest.
 func (s *stage) batchesCanEndEarly() bool {
 	return s.callPlan().GetMayStop() && s.hasRecordLayout() && !model.HasIndivisibleBatches(s.plan)
 }
 
-// callStartWindow returns how long a batch may keep starting new calls, or 0 for no limit. The duration is chosen so that
-// the batch ends well before its time limit.
+// callWindowTimeoutDivisor limits a batch's window for starting calls to a quarter of its time limit.
+const callWindowTimeoutDivisor = 4
+
+// callStartWindow returns how long a batch may keep starting new calls, or 0 for no limit. The duration is chosen so
+// that the batch ends well before its time limit.
 func (l *Ledger) callStartWindow(batch *batch, worker *workers.Worker) time.Duration {
 	stage := batch.stage
 	if batch.kind != model.KindProcess || !stage.isSizedByCallTime() || !stage.batchesCanEndEarly() {
 		return 0
 	}
-	window := stage.callBatchSizer.CallStartWindow(stage.layout, batch.from, batch.to, &l.cfg.BatchSizing, stage.costs.costOnWorker(worker))
-	return min(window, cmp.Or(l.attemptTimeout(batch)/4, math.MaxInt64))
+
+	cost := stage.costs.costOnWorker(worker)
+	window := stage.callBatchSizer.CallStartWindow(stage.layout, batch.from, batch.to, &l.cfg.BatchSizing, cost)
+	return min(window, cmp.Or(l.attemptTimeout(batch)/callWindowTimeoutDivisor, math.MaxInt64))
 }
 
 // elapsedExcludingLoading returns the duration of an attempt, minus the time needed to start its process.
@@ -77,8 +85,8 @@ func elapsedExcludingLoading(o *workpb.Outcome) time.Duration {
 	return o.Elapsed.AsDuration() - o.LoadTime.AsDuration()
 }
 
-// maxBatchSizeForRowLimit returns the maximum batch size for a stage that ends when it reaches a LIMIT. It estimates how
-// many more positions will produce the missing results, and divides them among the slots.
+// maxBatchSizeForRowLimit returns the maximum batch size for a stage that ends when it reaches a LIMIT. It estimates
+// how many more positions will produce the missing results, and divides them among the slots.
 func (s *stage) maxBatchSizeForRowLimit(slots int) model.Position {
 	recordsOut := s.durable.Counters.GetRecordsOut()
 	// If there are no results yet, assume that as many positions are needed again as are already done.
@@ -86,11 +94,14 @@ func (s *stage) maxBatchSizeForRowLimit(slots int) model.Position {
 	if recordsOut > 0 {
 		needed *= float64(max(s.plan.GetPrefixLimit()-recordsOut, 1)) / float64(recordsOut)
 	}
-	return model.Position(max(min(needed/float64(2*slots), float64(s.durable.PositionCount)), 1))
+
+	const batchesPerSlot = 2
+	size := needed / float64(batchesPerSlot*slots)
+	return model.Position(max(min(size, float64(s.durable.PositionCount)), 1))
 }
 
-// lastNeededPosition returns the last position that may have to be processed to satisfy a LIMIT. Once the finished batches
-// have enough results, only the gaps between these batches still have to be processed. The result is also never
+// lastNeededPosition returns the last position that may have to be processed to satisfy a LIMIT. Once the finished
+// batches have enough results, only the gaps between these batches still have to be processed. The result is also never
 // past a bad record that would fail the job.
 func (s *stage) lastNeededPosition() model.Position {
 	durable := s.durable
@@ -98,9 +109,11 @@ func (s *stage) lastNeededPosition() model.Position {
 	if s.callPlan() == nil || !s.hasRowLimit() {
 		return last
 	}
+
 	if batch := s.firstFatalBadBatch; batch != nil && batch.phase != batchDropped {
 		last = batch.from
 	}
+
 	// Usually the limit is not reached yet, so skip the search.
 	if durable.Counters.GetRecordsOut() < s.plan.GetPrefixLimit() {
 		return last
@@ -121,7 +134,7 @@ func (s *stage) lastNeededPosition() model.Position {
 func reportedRange(o *workpb.Outcome) model.Range {
 	r := model.RangeFromProto(o.Range)
 	switch {
-	case o.EarlyStop == nil:
+	case o.EarlyStop == nil: // the batch has run to its end
 	case o.EarlyStop.Position > int64(r.From):
 		r.To = model.Position(o.EarlyStop.Position)
 	default:
@@ -133,7 +146,8 @@ func reportedRange(o *workpb.Outcome) model.Range {
 // refuseEarlyStop fails an attempt that ended its batch early without permission. Only a faulty worker does that.
 func (l *Ledger) refuseEarlyStop(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
 	const reason = "the worker has ended a batch early, which its stage doesn't allow"
-	l.emitWhenDurable(AcknowledgeOutcome{worker.ID, worker.Session, model.FenceFromProto(o.Fence), reason})
+	fence := model.FenceFromProto(o.Fence)
+	l.emitWhenDurable(AcknowledgeOutcome{Worker: worker.ID, Session: worker.Session, Fence: fence, RefusalReason: reason})
 	if lease != nil {
 		l.handleFailedOutcome(lease, &workpb.Outcome{
 			Class:   model.ClassRetryable,
@@ -143,51 +157,59 @@ func (l *Ledger) refuseEarlyStop(lease *lease, worker *workers.Worker, o *workpb
 	}
 }
 
-// handleEarlyStop handles a successful attempt that ended early. The argument lease is the attempt's lease, or nil if the
-// lease has ended.
+// handleEarlyStop handles a successful attempt that ended early. The lease is nil if it has already ended.
 func (l *Ledger) handleEarlyStop(lease *lease, worker *workers.Worker, outcome *workpb.Outcome) {
 	stage := l.stageForRange(model.RangeFromProto(outcome.Range))
-	from := model.Position(outcome.EarlyStop.Position)
-	to := model.Position(outcome.EarlyStop.FailedTo)
+	stop := outcome.EarlyStop
+	failedFrom, failedTo := model.Position(stop.Position), model.Position(stop.FailedTo)
+
+	// Accept the positions before the stop, if there are any, and end the lease.
 	var failed *batch
 	callRetries := outcome.CallRetries
 	switch {
-	case outcome.EarlyStop.Position > outcome.Range.From:
+	case stop.Position > outcome.Range.From:
 		done := model.ShallowCopy(outcome)
 		done.Range = reportedRange(outcome).Proto()
 		l.handleSuccessfulOutcome(lease, worker, done)
-		callRetries = 0
-	case lease == nil:
+		callRetries = 0 // already counted with the finished positions
+	case lease == nil: // there is nothing to accept or to end
 	case lease.isDuplicate:
 		l.endLease(lease, endReturned, "")
 	default:
 		l.endLease(lease, endReported, "")
 		stage.bottleneckMeter.RecordOutcomeTimes(outcome)
 		stage.job.unloggedSlotTime.Retried += lease.slotTime(outcome.Elapsed.AsDuration())
-		if batch := lease.batch; batch.to == to {
+		if batch := lease.batch; batch.to == failedTo {
 			failed = batch
 		} else {
 			l.cancelRange(stage, batch.from, batch.to, "the batch has stopped")
 		}
 	}
 	l.needsFleetPass = true
-	// Recording the outcome may have ended the stage, through a LIMIT or too many bad records.
-	stageRuns := l.liveJobs[stage.job.ID] == stage.job && stage.job.openStageAt(stage.index) == stage
-	// Create a batch for the failed record only if it is free. Otherwise it already has a batch, or is done.
-	if stageRuns && outcome.EarlyStop.Failure != nil && stage.isRangeFree(from, to) {
-		failed = l.addBatch(stage, from, to)
+
+	// Create a batch for the failed record, unless it already has one or is done. Recording the outcome may also have
+	// ended the stage, through a LIMIT or too many bad records.
+	stageIsOpen := l.liveJobs[stage.job.ID] == stage.job && stage.job.openStageAt(stage.index) == stage
+	if stageIsOpen && stop.Failure != nil && stage.isRangeFree(failedFrom, failedTo) {
+		failed = l.addBatch(stage, failedFrom, failedTo)
 		failed.leasesGranted = max(failed.leasesGranted, 1)
 	}
+
 	if failed != nil {
 		l.fleet.RecordFailure(worker)
-		stage.job.history.RecordFailedCall(failed.inputRange(), worker.ID, outcome.EarlyStop)
+		stage.job.history.RecordFailedCall(failed.inputRange(), worker.ID, stop)
 		attemptErr := attemptError{
-			class: model.ClassRetryable, failure: outcome.EarlyStop.Failure, reason: truncatedFailureMessage(outcome.EarlyStop.Failure),
-			fence: model.FenceFromProto(outcome.Fence), worker: worker.ID, attemptNumber: failed.leasesGranted, callRetries: callRetries,
+			class:         model.ClassRetryable,
+			failure:       stop.Failure,
+			reason:        truncatedFailureMessage(stop.Failure),
+			fence:         model.FenceFromProto(outcome.Fence),
+			worker:        worker.ID,
+			attemptNumber: failed.leasesGranted,
+			callRetries:   callRetries,
 		}
-		if p := outcome.EarlyStop.PostponedRetry; failed.canMakePostponedRetry(p) {
+		if failed.canMakePostponedRetry(stop.PostponedRetry) {
 			l.recordFailureBlame(failed, worker, attemptErr)
-			l.postponeRetry(failed, attemptErr, p)
+			l.postponeRetry(failed, attemptErr, stop.PostponedRetry)
 		} else {
 			l.handleFinalCallFailure(failed, worker, attemptErr)
 		}
@@ -201,19 +223,22 @@ func (s *stage) isRangeFree(from, to model.Position) bool {
 	return i < len(s.freePositions.List) && s.freePositions.List[i].From <= from && to <= s.freePositions.List[i].To
 }
 
-// handleFinalCallFailure handles an item whose call or invocation has failed and has no retry left. The item is probably bad, but the host
-// may be the cause, so the item may get an extra attempt. The breaker ignores these failures.
+// handleFinalCallFailure handles an item whose call or invocation has failed and has no retry left. The item is
+// probably bad, but the host may be the cause, so the item may get an extra attempt. The breaker ignores these
+// failures.
 func (l *Ledger) handleFinalCallFailure(batch *batch, worker *workers.Worker, attemptErr attemptError) {
 	batch.recordFailedCall()
 	l.recordFailureBlame(batch, worker, attemptErr.asRetryable())
 	l.updateAttemptHistory(batch, attemptErr)
 	batch.lastErr = attemptErr
 	l.counters.countFailedAttempt(attemptErr.class)
+
 	if l.canRetryOnOtherHost(batch, worker) {
 		batch.attemptsUsed++ // so that the dead letter reports every attempt
 		l.retryOnOtherHost(batch, worker, attemptErr)
 		return
 	}
+
 	batch.rerunForbidden = true
 	l.logFailedAttempt(batch, &facts.RangeFailed{
 		Fence:                attemptErr.fence.Proto(),
@@ -243,7 +268,9 @@ func (b *batch) recordFailedCall() {
 
 // recordFatalBadRecord stops the stage at a failed record that will fail the job, unless a LIMIT is reached before it.
 func (b *batch) recordFatalBadRecord() {
-	if stage := b.stage; !stage.job.allowsBadRecords() && !b.isExemptFromMaxBad() && b.from < stage.lastNeededPosition() {
+	stage := b.stage
+	failsJob := !stage.job.allowsBadRecords() && !b.isExemptFromMaxBad()
+	if failsJob && b.from < stage.lastNeededPosition() {
 		stage.firstFatalBadBatch = b
 	}
 }
@@ -253,20 +280,21 @@ func (s *stage) hasSuccessfulCall() bool {
 	return s.callPlan() != nil && s.durable.Counters.GetRecordsIn() > s.durable.Counters.GetRecordsSkipped()
 }
 
-// seemsToFailEveryCall reports whether the user's function seems to be broken, as opposed to some records being bad. This
-// requires that no call of the stage has succeeded. In addition, failedBatch must be the stage's last batch, or many records
-// must have failed.
+// seemsToFailEveryCall reports whether the user's function seems to be broken, as opposed to some records being bad.
+// This requires that no call of the stage has succeeded. In addition, failedBatch must be the stage's last batch, or
+// many records must have failed.
 func (s *stage) seemsToFailEveryCall(failedBatch *batch) bool {
 	durable := s.durable
 	failed := durable.DeadLetterCounters.GetRecordsIn()
 	if durable.Counters.GetRecordsIn() > failed {
 		return false
 	}
-	mayWork := func(x batching.Span[*batch]) bool {
-		return x.Value != failedBatch && x.Value.kind != model.KindDeadLetter
+
+	maySucceed := func(span batching.Span[*batch]) bool {
+		return span.Value != failedBatch && span.Value.kind != model.KindDeadLetter
 	}
-	hasMore := s.freePositions.PositionCount > 0 || durable.InputStillGrowing
-	return failed >= minBadRecordCutoff || !hasMore && !slices.ContainsFunc(s.batches.List, mayWork)
+	hasMoreInput := s.freePositions.PositionCount > 0 || durable.InputStillGrowing
+	return failed >= minBadRecordCutoff || !hasMoreInput && !slices.ContainsFunc(s.batches.List, maySucceed)
 }
 
 // recordLostCalls records that the user's code has seen a lease's records, although the lease's results are lost.
@@ -276,14 +304,16 @@ func (ls *lease) recordLostCalls() {
 	}
 }
 
-// consumeRepeatedRecords returns an outcome's counters, after raising RecordsRepeated by the records that were also given to
-// earlier attempts. The number is an upper bound, because it is unknown how far those attempts got.
+// consumeRepeatedRecords removes an outcome's range from alreadyCalledPositions. It returns the outcome's counters,
+// with RecordsRepeated raised by the records that earlier attempts also received. The number is an upper bound, because
+// it is unknown how far those attempts got.
 func (s *stage) consumeRepeatedRecords(o *workpb.Outcome) *pb.Counters {
 	r := model.RangeFromProto(o.Range)
 	before := s.alreadyCalledPositions.PositionCount
 	if o.Counters == nil || !s.alreadyCalledPositions.Overlaps(r.From, r.To) {
 		return o.Counters
 	}
+
 	s.alreadyCalledPositions.Subtract(r.From, r.To)
 	counters := model.ShallowCopy(o.Counters)
 	repeatedFraction := float64(before-s.alreadyCalledPositions.PositionCount) / float64(r.To-r.From)

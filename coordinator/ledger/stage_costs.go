@@ -13,16 +13,20 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A batch has a fixed cost, such as opening a file, and a cost for each position. This file extracts the timings from
+// which package batching estimates both, for each worker, in order to size the stage's next batches.
+
 // stageCosts holds what a stage's batches cost on each worker. It is not logged, so a new leader measures it again.
 type stageCosts struct {
 	byWorker   map[model.WorkerID]*batching.CostModel
 	latestCost batching.CostEstimate // on the worker that finished a batch most recently
 }
 
-// costOnWorker returns the cost on a worker. Until that worker has finished a batch, another worker's cost is the best guess.
+// costOnWorker returns the cost on a worker. Until that worker has finished a batch, another worker's cost is the best
+// guess.
 func (c *stageCosts) costOnWorker(worker *workers.Worker) batching.CostEstimate {
-	if model := c.byWorker[worker.ID]; model != nil {
-		return model.CostEstimate
+	if costModel := c.byWorker[worker.ID]; costModel != nil {
+		return costModel.CostEstimate
 	}
 	return c.latestCost
 }
@@ -43,13 +47,13 @@ func (l *Ledger) recordBatchCost(stage *stage, lease *lease, o *workpb.Outcome) 
 	}
 
 	costs := &stage.costs
-	model := costs.byWorker[lease.worker.ID]
-	if model == nil {
-		model = &batching.CostModel{CostEstimate: batching.CostEstimate{FixedSeconds: costs.latestCost.FixedSeconds}}
-		costs.byWorker[lease.worker.ID] = model
+	costModel := costs.byWorker[lease.worker.ID]
+	if costModel == nil {
+		costModel = &batching.CostModel{CostEstimate: batching.CostEstimate{FixedSeconds: costs.latestCost.FixedSeconds}}
+		costs.byWorker[lease.worker.ID] = costModel
 	}
-	model.RecordBatch(timing, &l.cfg.BatchSizing)
-	costs.latestCost = model.CostEstimate
+	costModel.RecordBatch(timing, &l.cfg.BatchSizing)
+	costs.latestCost = costModel.CostEstimate
 }
 
 // batchTiming returns a successful batch's timing, without the time for loading code and waiting for a link.
@@ -57,11 +61,16 @@ func (s *stage) batchTiming(lease *lease, outcome *workpb.Outcome) batching.Batc
 	seeking := outcome.SeekTime.AsDuration()
 	// The wait for the link may overlap the seeking and the loading, so subtract them to avoid counting time twice.
 	onLink := max(linkWaitTime(outcome.LinkWait)-seeking-outcome.LoadTime.AsDuration(), 0)
+	stoppedWithoutFailure := outcome.EarlyStop != nil && outcome.EarlyStop.Failure == nil
 	timing := batching.BatchTiming{
-		From: model.Position(outcome.Range.From), PositionCount: model.Position(outcome.Range.To - outcome.Range.From),
-		RunTime: elapsedExcludingLoading(outcome) - seeking - onLink, SeekTime: seeking, CallWaitTime: outcome.RetryTime.AsDuration(),
-		HandedBackRecords: outcome.EarlyStop != nil && outcome.EarlyStop.Failure == nil || outcome.ReturnedFrom > 0, CallStartWindow: lease.callStartWindow,
-		PredatesReset: lease.grantedAt < s.recordsReturnedAt,
+		From:              model.Position(outcome.Range.From),
+		PositionCount:     model.Position(outcome.Range.To - outcome.Range.From),
+		RunTime:           elapsedExcludingLoading(outcome) - seeking - onLink,
+		SeekTime:          seeking,
+		CallWaitTime:      outcome.RetryTime.AsDuration(),
+		HandedBackRecords: stoppedWithoutFailure || outcome.ReturnedFrom > 0,
+		CallStartWindow:   lease.callStartWindow,
+		PredatesReset:     lease.grantedAt < s.recordsReturnedAt,
 	}
 
 	if slices.ContainsFunc(s.userSteps, s.callsGrowWithBatch) {
@@ -89,22 +98,27 @@ func (s *stage) callsGrowWithBatch(step *workpb.Step) bool {
 	return step.GetCommand().GetEach() || !s.plan.GetCut().GetSeen()
 }
 
-// timeoutForBatchSizing returns the shortest time limit that a batch could exceed by being too large, or 0 if there is none.
+// timeoutForBatchSizing returns the shortest time limit that a batch could exceed by being too large, or 0 if there is
+// none.
 func (l *Ledger) timeoutForBatchSizing(stage *stage) time.Duration {
 	limit := l.attemptTimeout(&batch{stage: stage, kind: model.KindProcess})
 	for _, step := range stage.userSteps {
-		if own := stage.job.stepLimits.OfStep(step).GetTimeout().AsDuration(); own > 0 && !stage.callsGrowWithBatch(step) {
-			limit = min(cmp.Or(limit, own), own)
+		stepLimit := stage.job.stepLimits.OfStep(step).GetTimeout().AsDuration()
+		if stepLimit > 0 && !stage.callsGrowWithBatch(step) {
+			limit = min(cmp.Or(limit, stepLimit), stepLimit)
 		}
 	}
 	return limit
 }
 
-// addFixedCostToView adds a stage's fixed cost to the view of its job, if that cost calls for longer batches than the target.
+// addFixedCostToView adds a stage's fixed cost to the view of its job, if that cost calls for longer batches than the
+// target.
 func (l *Ledger) addFixedCostToView(view *placement.JobView, stage *stage) {
 	cost := stage.costs.latestCost
 	isUrgent := stage.isSizedByCallTime() && stage.callBatchSizer.Urgency != batching.UrgencyNone
-	if cost.AmortizedSeconds() > l.cfg.BatchSizing.TargetDuration.Seconds() && !isUrgent && stage.plan.GetCut().GetMaxFiles() != 1 {
-		view.FixedCosts = append(view.FixedCosts, placement.FixedCost{Stage: stage.index, PerBatch: time.Duration(cost.FixedSeconds * 1e9)})
+	needsLongerBatches := cost.AmortizedSeconds() > l.cfg.BatchSizing.TargetDuration.Seconds()
+	if needsLongerBatches && !isUrgent && stage.plan.GetCut().GetMaxFiles() != 1 {
+		perBatch := time.Duration(cost.FixedSeconds * float64(time.Second))
+		view.FixedCosts = append(view.FixedCosts, placement.FixedCost{Stage: stage.index, PerBatch: perBatch})
 	}
 }

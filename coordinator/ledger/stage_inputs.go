@@ -9,8 +9,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A stage reads either the outputs of complete stages, or its queue in a pipeline. Spilling moves small outputs
-// into objects, but doesn't change their order or sizes. So a range gets the same inputs under every leader.
+// This file determines which outputs of earlier stages a batch reads. When a stage opens, the ledger measures its
+// inputs, and spills them if necessary: small outputs are normally kept inline and sent within a lease, and spilling
+// moves them into objects in the store. Each lease then lists the outputs for its range, and an output is deleted when
+// its last reader has finished.
+//
+// A stage reads either the outputs of complete stages, or its queue in a pipeline. Because spilling changes neither
+// their order nor their sizes, a range has the same inputs under every leader.
 
 // readsSource reports whether the stage's batches read fragments of the job's source.
 func (s *stage) readsSource() bool { return s.runsSteps() && model.IsScanStage(s.plan) }
@@ -33,7 +38,7 @@ func (s *stage) isInIteration() bool {
 	return step != nil && s.targetStageIndex >= int(step.First)
 }
 
-// outputsReadBy yields the inputs of the read r. Each input is a range with an output, along with the number of the
+// outputsReadBy yields the inputs of a read. Each input is a range with an output, along with the number of the
 // stage that produced it.
 func (j *job) outputsReadBy(read *workpb.StageRead) iter.Seq2[int, *state.OutputSpan] {
 	return func(yield func(int, *state.OutputSpan) bool) {
@@ -61,6 +66,7 @@ func (j *job) sumStageInputs(index int) (input batching.ExchangeInput, count int
 			sum = &input.PartitionedBytes
 		}
 		input.IsKeyed = input.IsKeyed || model.DividesRecordsByKey(read)
+
 		for _, span := range j.outputsReadBy(read) {
 			count++
 			if count > maxMeasuredOutputs {
@@ -72,12 +78,12 @@ func (j *job) sumStageInputs(index int) (input batching.ExchangeInput, count int
 	return input, count
 }
 
-// maxMeasuredOutputs limits how many outputs sumStageInputs adds up, which bounds its running time and its sums. The limit is
-// above MaxOutputsReadPerStage, because merges may still reduce the number of outputs.
+// maxMeasuredOutputs limits how many outputs sumStageInputs adds up, which bounds its running time and its sums. The
+// limit is above MaxOutputsReadPerStage, because merges may still reduce the number of outputs.
 const maxMeasuredOutputs = 1 << 22
 
-// recordStageInputSizes records the size of a stage's inputs. If the stage reads too many outputs, recheckJob later fails the
-// job.
+// recordStageInputSizes records the size of a stage's inputs. If the stage reads too many outputs, recheckJob later
+// fails the job.
 func (l *Ledger) recordStageInputSizes(stage *stage) {
 	input, count := stage.job.sumStageInputs(stage.index)
 	stage.upstreamReads = model.StageReads(stage.job.Plan, stage.index)
@@ -89,27 +95,29 @@ func (l *Ledger) recordStageInputSizes(stage *stage) {
 	}
 }
 
-// perLeaseInlineDivisor divides MaxInlineLeaseBytes for a stage with many batches, because every lease carries its own copy of
-// the inline inputs. It also applies to the stages of an iteration. There, large leases would be stored as
+// perLeaseInlineDivisor divides MaxInlineLeaseBytes for a stage with many batches, because every lease carries its own
+// copy of the inline inputs. It also applies to the stages of an iteration. There, large leases would be stored as
 // objects, which would accumulate because the rounds never delete them.
 const perLeaseInlineDivisor = 32
 
 // spillOversizedInputs moves a stage's inline inputs into objects if they are too large to be sent in a lease.
 func (l *Ledger) spillOversizedInputs(stage *stage) {
-	inline := 0
 	limit := l.cfg.MaxInlineLeaseBytes
 	if stage.hasRecordLayout() || stage.isPartitioned() || stage.isInIteration() {
 		limit /= perLeaseInlineDivisor
 	}
+
+	inlineBytes := 0
 	for _, read := range stage.upstreamReads {
 		for _, span := range stage.job.outputsReadBy(read) {
-			inline += len(span.Value.GetInlineData())
+			inlineBytes += len(span.Value.GetInlineData())
 		}
 	}
-	stage.awaitsSpill = inline > limit
+	stage.awaitsSpill = inlineBytes > limit
 	if !stage.awaitsSpill {
 		return
 	}
+
 	for _, read := range stage.upstreamReads {
 		for index, span := range stage.job.outputsReadBy(read) {
 			l.spillInlineGroup(stage, index, span, 1)
@@ -117,14 +125,15 @@ func (l *Ledger) spillOversizedInputs(stage *stage) {
 	}
 }
 
-// assignInputPositions assigns a position to each input record, for a stage that reads the records of earlier stages. If
-// there are no records, the stage gets one position with an empty output, from which it learns the columns.
+// assignInputPositions assigns a position to each input record, for a stage that reads the records of earlier stages.
+// If there are no records, the stage gets one position with an empty output, from which it learns the columns.
 func (s *stage) assignInputPositions() {
 	s.layout = batching.NewRecordLayout(s.plan.Cut, s.durable.PositionCount, s.inputSizes.PartitionedBytes)
+
 	var last *state.OutputSpan
 	for _, last = range s.job.outputsReadBy(s.plan.Reads[0]) {
-		if at, n := s.inputsByPosition.PositionCount, state.CappedOutputRecords(last.Value); n > 0 {
-			s.inputsByPosition.Insert(at, at+n, last)
+		if from, records := s.inputsByPosition.PositionCount, state.CappedOutputRecords(last.Value); records > 0 {
+			s.inputsByPosition.Insert(from, from+records, last)
 		}
 	}
 	if s.inputsByPosition.PositionCount == 0 && last != nil {
@@ -141,7 +150,10 @@ func (b *batch) upstreamOutputsInRange() (list []*workpb.Output, from int64) {
 	return outputsOverlappingBatch(b, &b.stage.inputsByPosition, func(x *state.OutputSpan) *workpb.Output { return x.Value })
 }
 
-func outputsOverlappingBatch[T any](batch *batch, all *batching.Spans[T], outputOf func(T) *workpb.Output) (list []*workpb.Output, from int64) {
+// outputsOverlappingBatch implements upstreamOutputsInRange for both kinds of list in which a stage keeps its inputs.
+func outputsOverlappingBatch[T any](
+	batch *batch, all *batching.Spans[T], outputOf func(T) *workpb.Output,
+) (list []*workpb.Output, from int64) {
 	for _, span := range all.List[all.FirstEndingAfter(batch.from):] {
 		if span.From >= batch.to {
 			break
@@ -154,7 +166,7 @@ func outputsOverlappingBatch[T any](batch *batch, all *batching.Spans[T], output
 	return list, from
 }
 
-// upstreamOutputs returns the outputs that a batch receives from the read r.
+// upstreamOutputs returns the outputs that a batch receives from one of its stage's reads.
 func (b *batch) upstreamOutputs(read *workpb.StageRead) (list []*workpb.Output) {
 	job := b.stage.job
 	if read.Mode != workpb.ReadMode_READ_MODE_FORWARD {
@@ -163,6 +175,9 @@ func (b *batch) upstreamOutputs(read *workpb.StageRead) (list []*workpb.Output) 
 		}
 		return list
 	}
+
+	// A forwarded output is not divided. It goes to the batch that contains its position, which follows from the
+	// bytes that precede it.
 	size := func(span *state.OutputSpan) int64 { return max(batching.CappedOutputBytes(span.Value), 1) }
 	var before, total int64
 	for _, span := range job.outputsReadBy(read) {
@@ -177,20 +192,22 @@ func (b *batch) upstreamOutputs(read *workpb.StageRead) (list []*workpb.Output) 
 	return list
 }
 
-// dropUnneededOutputs is called after a batch has finished, and deletes the outputs that the job no longer needs. During
-// a retry of dead letters, it deletes only the outputs of an iteration's rounds, because the other folders also
+// dropUnneededOutputs is called after a batch has finished, and deletes the outputs that the job no longer needs.
+// During a retry of dead letters, it deletes only the outputs of an iteration's rounds, because the other folders also
 // hold the job's earlier result.
 func (l *Ledger) dropUnneededOutputs(job *job) {
 	l.dropOutputs(job.LastConsumedOutputs(), 0, endOfInput)
+
 	for _, dropped := range job.LastDroppedOutputs() {
 		switch {
 		case job.ProgressBeforeRetry != nil && model.EnclosingIteration(job.Plan, dropped.Stage) == nil:
-		// The stage will run again, so don't delete its whole folder. A delayed deletion would remove the next
-		// run's outputs.
+			// Keep the job's earlier result.
 		case job.MayRewriteOutputs(dropped.Stage):
+			// The stage will run again, so don't delete its whole folder. A delayed deletion would remove the next
+			// run's outputs.
 			l.dropOutputs(dropped.Outputs, 0, endOfInput)
 		default:
-			l.emitWhenDurable(DropStageOutputs{job.ID, dropped.Stage})
+			l.emitWhenDurable(DropStageOutputs{Job: job.ID, Stage: dropped.Stage})
 			l.dropLocalOutputs(dropped.Outputs, 0, endOfInput)
 		}
 	}

@@ -7,9 +7,9 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A job has a value of type stage for each open stage. The oldest stage is served first, and the other stages get
-// the slots that it can't use. So a worker seldom has to return to a stage after it has unloaded that stage's
-// tables.
+// A stage is open from when its inputs are ready until it is complete, and only then does it have scheduling state in
+// memory. A job may have several open stages. The oldest is served first, and the others receive the slots that it
+// can't use, so that a worker seldom has to return to a stage after it has unloaded that stage's tables.
 
 // oldestStage returns the job's oldest open stage. For a stream or a commit, which always run alone, this is the only
 // open stage.
@@ -55,6 +55,7 @@ func (l *Ledger) updateOpenStages(job *job, ended ...*stage) {
 			l.openStage(job, index)
 		}
 	}
+
 	// Release the ended stages last, so that the new stages can reuse their worker groups.
 	for _, stage := range ended {
 		l.saveStageFindings(stage)
@@ -69,8 +70,8 @@ func (l *Ledger) cancelAllBatches(job *job, reason string) {
 	}
 }
 
-// offerToJob returns the job's next batch for a worker. It tries each open stage with offerToWarmStageFirst, and returns the
-// first batch that it finds.
+// offerToJob returns the job's next batch for a worker, from the first open stage that has one. The search also ends
+// at a stage that has work but needs a free slot for it, so that a later stage doesn't overtake that stage.
 func (l *Ledger) offerToJob(job *job, worker *workers.Worker) (batch *batch, needsFreeSlot bool) {
 	for _, stage := range l.stagesInOfferOrder(job, worker) {
 		if !stage.isSchedulable {
@@ -83,31 +84,34 @@ func (l *Ledger) offerToJob(job *job, worker *workers.Worker) (batch *batch, nee
 	return batch, needsFreeSlot
 }
 
-// stagesInOfferOrder returns a job's open stages in the order in which they are offered a worker's slot. In a pipeline, the
-// last stage goes first. But a stage that waits for this worker goes before stages that can run elsewhere.
+// stagesInOfferOrder returns a job's open stages in the order in which they are offered a worker's slot. In a pipeline,
+// the last stage goes first. But a stage that waits for this worker goes before stages that can run elsewhere.
 func (l *Ledger) stagesInOfferOrder(job *job, worker *workers.Worker) []*stage {
 	if !job.oldestStage().inPipeline() {
 		return job.openStages
 	}
-	var loaded, others []*stage
+
+	var warm, others []*stage
 	for _, stage := range slices.Backward(job.openStages) {
 		if !stage.sharesSlots() && l.hasIdleProcess(stage, worker) {
-			loaded = append(loaded, stage)
+			warm = append(warm, stage)
 		} else {
 			others = append(others, stage)
 		}
 	}
-	return append(loaded, others...)
+	return append(warm, others...)
 }
 
-// wouldGetTooFewSlots reports whether a large batch would get only some of a worker's slots, because other stages of its job
-// hold the remaining slots. The batch could not gain more slots later, so it is better to wait for the other
+// wouldGetTooFewSlots reports whether a large batch would get only some of a worker's slots, because other stages of
+// its job hold the remaining slots. The batch could not gain more slots later, so it is better to wait for the other
 // stages.
 func (l *Ledger) wouldGetTooFewSlots(batch *batch, worker *workers.Worker) bool {
 	stage := batch.stage
-	if stage.job.leaseCount == stage.leaseCount || worker.LeaseCount == 0 || worker.Slots == 1 {
+	otherStagesRun := stage.job.leaseCount != stage.leaseCount
+	if !otherStagesRun || worker.LeaseCount == 0 || worker.Slots == 1 {
 		return false
 	}
+
 	if batch.isPlaceholder {
 		batch = new(l.batchSizedForWorker(stage, worker, batch.from, batch.to))
 	}

@@ -11,31 +11,41 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// This file schedules the stages of a pipeline. The queues between the stages are in state/pipeline.go. A free
-// slot goes to the last stage that can use it. A producer waits while its consumer has enough records
-// (backpressure).
+// This file schedules the stages of a pipeline, which run at the same time: each producer appends its records to the
+// queue of the next stage, its consumer. The queues themselves are in state/pipeline.go.
+//
+//  1. When a producer finishes a range, feedConsumerStage makes the new records available for the consumer's batches.
+//  2. resizePipelineQueues decides how many records should wait in each queue, so that no stage runs out of work.
+//  3. maxBatchPositions keeps a producer's batches small enough for that queue, and lastProducerPosition stops the
+//     producer while the queue is full (backpressure).
+//
+// A free slot goes to the last stage that can use it.
 
 const (
 	// queuedBatchesPerSlot is how many batches' worth of records should be queued for each slot of a consumer.
 	queuedBatchesPerSlot = 2
-	// maxQueuedBytesPerSlot limits the size of a consumer's queue, in bytes per slot. A queue may always hold the records
-	// for queuedBatchesPerSlot calls, even if they exceed this limit.
+	// maxQueuedBytesPerSlot limits the size of a consumer's queue, in bytes per slot. A queue may always hold the
+	// records for queuedBatchesPerSlot calls, even if they exceed this limit.
 	maxQueuedBytesPerSlot = 16 << 20
-	// maxBacklogQueueFactor limits the finished outputs that can't enter a queue yet because an earlier batch is slow. They
-	// may total maxBacklogQueueFactor times the queue's size, or Config.MaxUnreadBytes if that is more.
+	// maxBacklogQueueFactor limits the finished outputs that can't enter a queue yet because an earlier batch is slow.
+	// They may total maxBacklogQueueFactor times the queue's size, or Config.MaxUnreadBytes if that is more.
 	maxBacklogQueueFactor = 4
-	// producerWarmUpPeriod is the warm-up period that follows a producer's first finished batch. During this period, new
-	// batches may not get far ahead of the producer's unfinished batches, which are often slow only because their
+	// producerWarmUpPeriod is the warm-up period that follows a producer's first finished batch. During this period,
+	// new batches may not get far ahead of the producer's unfinished batches, which are often slow only because their
 	// processes are still starting.
 	producerWarmUpPeriod = 5 * time.Second
 	// minQueryBatchRecords is the minimum batch size, in records, of a stage that only runs a query.
 	minQueryBatchRecords = 1024
+	// maxSizeEstimate caps an estimated size, so that converting it to an integer can't overflow.
+	maxSizeEstimate = 1 << 60
+	// noStartablePosition precedes every position, and so prevents a stage from starting any batch.
+	noStartablePosition model.Position = -1
 )
 
 // pipelineState is the in-memory state of a stage in a pipeline.
 type pipelineState struct {
-	warmUpEndsAt         model.Time     // when the producerWarmUpPeriod period ends; 0 until a batch has finished
-	knownPositionCount   model.Position // the stage's number of positions when grow last ran
+	warmUpEndsAt         model.Time     // when producerWarmUpPeriod ends; 0 until a batch has finished
+	knownPositionCount   model.Position // the stage's number of positions when extendConsumerInput last ran
 	bytesPerQueuedRecord float64        // the size of the latest records in the stage's queue; 0 if unknown
 	targetQueueRecords   float64        // the target number of records in the stage's queue
 	jobWideGroup         *workerGroup   // the group of the workers that can run any stage of the job
@@ -54,23 +64,23 @@ func (s *stage) consumerStage() *stage {
 }
 
 // initPipelineStage sets up a stage of a pipeline.
-func (l *Ledger) initPipelineStage(begun *stage) {
-	anyStage := &stage{job: begun.job, plan: &workpb.StagePlan{}}
-	begun.pipeline = pipelineState{
-		knownPositionCount: begun.durable.PositionCount,
+func (l *Ledger) initPipelineStage(opened *stage) {
+	anyStage := &stage{job: opened.job, plan: &workpb.StagePlan{}}
+	opened.pipeline = pipelineState{
+		knownPositionCount: opened.durable.PositionCount,
 		jobWideGroup:       l.acquireGroup(anyStage),
 		warmWorkerState:    warmWorkerState{peakLeasesByWorker: map[model.WorkerID]int{}},
 	}
-	if begun.readsPipelineQueue() {
-		l.extendConsumerInput(begun)
+	if opened.readsPipelineQueue() {
+		l.extendConsumerInput(opened)
 	}
 }
 
 // feedConsumerStage updates a producer's consumer after the producer has finished a range.
-func (l *Ledger) feedConsumerStage(stage, consumer *stage) {
-	if stage.durable.BatchCount == 1 {
-		stage.pipeline.warmUpEndsAt = l.now.Add(producerWarmUpPeriod)
-		l.setJobTimer(stage.job, stage.pipeline.warmUpEndsAt, l.requeueJob)
+func (l *Ledger) feedConsumerStage(producer, consumer *stage) {
+	if producer.durable.BatchCount == 1 {
+		producer.pipeline.warmUpEndsAt = l.now.Add(producerWarmUpPeriod)
+		l.setJobTimer(producer.job, producer.pipeline.warmUpEndsAt, l.requeueJob)
 	}
 	l.extendConsumerInput(consumer)
 }
@@ -82,7 +92,9 @@ func (l *Ledger) extendConsumerInput(stage *stage) {
 		last := durable.InputQueue.List[n-1]
 		stage.pipeline.bytesPerQueuedRecord = float64(batching.CappedOutputBytes(last.Value)) / float64(last.To-last.From)
 	}
-	stage.layout = batching.NewRecordLayout(stage.plan.Cut, durable.PositionCount, int64(min(stage.pipeline.bytesPerQueuedRecord*float64(durable.PositionCount), 1<<60)))
+	estimatedBytes := min(stage.pipeline.bytesPerQueuedRecord*float64(durable.PositionCount), maxSizeEstimate)
+	stage.layout = batching.NewRecordLayout(stage.plan.Cut, durable.PositionCount, int64(estimatedBytes))
+
 	if durable.PositionCount > stage.pipeline.knownPositionCount {
 		stage.freePositions.Add(stage.pipeline.knownPositionCount, durable.PositionCount)
 		// New leases must depend on all facts so far. If a failover lost one of these facts, the same positions
@@ -106,8 +118,8 @@ func (s *stage) positionsPerCall() model.Position {
 	return model.Position(max(s.callPlan().GetPositions(), 1))
 }
 
-// roundDownToWholeCalls rounds down the end of a free range so that the range holds only complete calls. It applies to the
-// last range of a stage whose input is still growing, so that a call waits until all its records have arrived.
+// roundDownToWholeCalls rounds down the end of a free range so that the range holds only complete calls. It applies to
+// the last range of a stage whose input is still growing, so that a call waits until all its records have arrived.
 func (s *stage) roundDownToWholeCalls(from, to model.Position) model.Position {
 	if !s.durable.InputStillGrowing || to < s.durable.PositionCount || s.job.pendingFailure != nil {
 		return to
@@ -120,7 +132,8 @@ func (s *stage) roundDownToWholeCalls(from, to model.Position) model.Position {
 	return to - (to-from)%s.positionsPerCall()
 }
 
-// outputRecordsPerPosition returns how many output records the stage produces per input position, or 0 if that is unknown.
+// outputRecordsPerPosition returns how many output records the stage produces per input position, or 0 if that is
+// unknown.
 func (s *stage) outputRecordsPerPosition() float64 {
 	return float64(s.durable.Counters.GetRecordsOut()) / float64(max(s.durable.DoneRanges.PositionCount, 1))
 }
@@ -138,16 +151,20 @@ func (l *Ledger) resizePipelineQueues(job *job) {
 func (l *Ledger) targetQueueRecords(producer, consumer *stage) float64 {
 	writers := float64(l.availableParallelism(producer))
 	readers := float64(l.availableParallelism(consumer))
-	calls := max(readers*float64(consumer.positionsPerCall()), writers*float64(producer.positionsPerCall())*producer.outputRecordsPerPosition())
+	consumedPerRound := readers * float64(consumer.positionsPerCall())
+	producedPerRound := writers * float64(producer.positionsPerCall()) * producer.outputRecordsPerPosition()
+	recordsPerRound := max(consumedPerRound, producedPerRound) // in a round, each slot makes one call
+
 	// Keep the queue minimal until the consumer has finished a batch, because it may still be loading its model.
 	if consumer.durable.BatchCount == 0 {
-		return calls + 1
+		return recordsPerRound + 1
 	}
+
 	records := queuedBatchesPerSlot * readers * l.typicalBatchRecords(consumer)
-	if size := consumer.pipeline.bytesPerQueuedRecord; size > 0 {
-		records = min(records, max(writers, readers)*maxQueuedBytesPerSlot/size)
+	if recordBytes := consumer.pipeline.bytesPerQueuedRecord; recordBytes > 0 {
+		records = min(records, max(writers, readers)*maxQueuedBytesPerSlot/recordBytes)
 	}
-	return max(records, queuedBatchesPerSlot*calls)
+	return max(records, queuedBatchesPerSlot*recordsPerRound)
 }
 
 // typicalBatchRecords returns how many records a consumer's batch has when the queue holds plenty of records.
@@ -160,39 +177,49 @@ func (l *Ledger) typicalBatchRecords(stage *stage) float64 {
 	return min(max(stage.speed.meanPositionsPerSecond*seconds, minQueryBatchRecords), float64(cmp.Or(maxPositions, endOfInput)))
 }
 
-// maxBatchPositions returns the maximum size of a stage's batch in positions, or 0 for no maximum. A batch should produce no
-// more than a LIMIT needs, and no more than its share of the consumer's queue.
+// maxBatchPositions returns the maximum size of a stage's batch in positions, or 0 for no maximum. A batch should
+// produce no more than a LIMIT needs, and no more than its share of the consumer's queue.
 func (l *Ledger) maxBatchPositions(stage *stage) model.Position {
-	switch consumer := stage.consumerStage(); {
-	case stage.hasRowLimit():
+	if stage.hasRowLimit() {
 		return stage.maxBatchSizeForRowLimit(l.availableParallelism(stage))
-	case consumer == nil || stage.outputRecordsPerPosition() <= 0:
-		return 0
-	default:
-		return model.Position(min(math.Ceil(consumer.pipeline.targetQueueRecords/queuedBatchesPerSlot/float64(l.availableParallelism(stage))/stage.outputRecordsPerPosition()), 1<<60))
 	}
+	consumer := stage.consumerStage()
+	if consumer == nil || stage.outputRecordsPerPosition() <= 0 {
+		return 0
+	}
+
+	recordsPerBatch := consumer.pipeline.targetQueueRecords / queuedBatchesPerSlot / float64(l.availableParallelism(stage))
+	return model.Position(min(math.Ceil(recordsPerBatch/stage.outputRecordsPerPosition()), maxSizeEstimate))
 }
 
-// lastProducerPosition applies backpressure to a producer. It returns the last position at which the producer may start a
-// batch, or -1 if it may start none. A producer never has to wait while its consumer is out of work.
-func (l *Ledger) lastProducerPosition(stage, consumer *stage) model.Position {
-	durable := stage.durable
-	consumerDurable := consumer.durable
-	size := consumer.pipeline.targetQueueRecords
-	tooMuch := func(bytes float64, outputs int) bool {
-		return bytes >= max(float64(l.cfg.MaxUnreadBytes), maxBacklogQueueFactor*size*consumer.pipeline.bytesPerQueuedRecord) ||
-			outputs >= unorderedUnreadFactor*l.cfg.MaxUnreadOutputs
+// lastProducerPosition applies backpressure to a producer. It returns the last position at which the producer may start
+// a batch, or noStartablePosition. A producer never has to wait while its consumer is out of work.
+func (l *Ledger) lastProducerPosition(producer, consumer *stage) model.Position {
+	produced, consumed := producer.durable, consumer.durable
+	targetRecords := consumer.pipeline.targetQueueRecords
+	recordBytes := consumer.pipeline.bytesPerQueuedRecord
+	exceedsBacklog := func(bytes float64, outputs int) bool {
+		maxBytes := max(float64(l.cfg.MaxUnreadBytes), maxBacklogQueueFactor*targetRecords*recordBytes)
+		return bytes >= maxBytes || outputs >= unorderedUnreadFactor*l.cfg.MaxUnreadOutputs
 	}
-	queueIsHeld := tooMuch(float64(consumerDurable.QueuedRecords())*consumer.pipeline.bytesPerQueuedRecord, len(consumerDurable.InputQueue.List)-consumerDurable.InputQueue.FirstEndingAfter(consumerDurable.DonePrefixEnd))
-	isStarting := l.now < stage.pipeline.warmUpEndsAt && stage.job.Stages[stage.job.LastPipelineStage(stage.index)].BatchCount == 0
-	ahead := float64(durable.Counters.GetRecordsOut() - int64(consumerDurable.PositionCount))
-	switch {
-	case float64(consumer.freePositions.PositionCount) >= size, queueIsHeld && len(consumer.batches.List) > 0:
-		return -1
-	case tooMuch(float64(durable.OutputBytes), len(durable.DoneRanges.List)-durable.DoneRanges.FirstEndingAfter(durable.DonePrefixEnd)), isStarting && ahead >= size:
-		return durable.DonePrefixEnd
+
+	// Stop if the consumer has enough records, or if one of its unfinished batches keeps too much in the queue.
+	hasEnoughRecords := float64(consumer.freePositions.PositionCount) >= targetRecords
+	queuedOutputs := len(consumed.InputQueue.List) - consumed.InputQueue.FirstEndingAfter(consumed.DonePrefixEnd)
+	isQueueFull := exceedsBacklog(float64(consumed.QueuedRecords())*recordBytes, queuedOutputs)
+	if hasEnoughRecords || isQueueFull && len(consumer.batches.List) > 0 {
+		return noStartablePosition
 	}
-	return durable.PositionCount
+
+	// Outputs enter the queue in order. If too many wait behind an unfinished range, run only that range.
+	job := producer.job
+	isWarmingUp := l.now < producer.pipeline.warmUpEndsAt && job.Stages[job.LastPipelineStage(producer.index)].BatchCount == 0
+	waitingRecords := float64(produced.Counters.GetRecordsOut() - int64(consumed.PositionCount))
+	waitingOutputs := len(produced.DoneRanges.List) - produced.DoneRanges.FirstEndingAfter(produced.DonePrefixEnd)
+	if exceedsBacklog(float64(produced.OutputBytes), waitingOutputs) || isWarmingUp && waitingRecords >= targetRecords {
+		return produced.DonePrefixEnd
+	}
+	return produced.PositionCount
 }
 
 // schedulingGroup returns the group of workers to which a job is offered. The argument is the job's first open stage
@@ -204,17 +231,20 @@ func (j *job) schedulingGroup(first *stage) *workerGroup {
 	return cmp.Or(first.pipeline.jobWideGroup, first.group)
 }
 
-// pipelineBadRecordAllowance returns how many records a stage may dead-letter under a percentage limit. The stages of a pipeline share
-// one limit.
+// pipelineBadRecordAllowance returns how many records a stage may dead-letter under a percentage limit. The stages of a
+// pipeline share one limit.
 func (s *stage) pipelineBadRecordAllowance() uint64 {
 	job := s.job
-	good := 1.0
+	goodFraction := 1.0
 	for n := s.index - 1; job.IsPipelineProducer(n); n-- {
-		sum := job.Stages[n].Counters
-		good *= 1 - float64(sum.GetRecordsSkipped())/float64(max(sum.GetRecordsIn(), 1))
+		counters := job.Stages[n].Counters
+		goodFraction *= 1 - float64(counters.GetRecordsSkipped())/float64(max(counters.GetRecordsIn(), 1))
 	}
-	width := float64(s.durable.PositionCount)
-	// Estimate how many records this stage would get if the earlier stages had no bad records.
-	all := math.Round(width / max(good, 1e-9))
-	return uint64(max(float64(job.BadRecordLimit().Of(all))-(all-width), 0))
+
+	// Estimate how many records this stage would receive if the earlier stages had no bad records.
+	const minGoodFraction = 1e-9 // avoids a division by zero
+	received := float64(s.durable.PositionCount)
+	expected := math.Round(received / max(goodFraction, minGoodFraction))
+	skippedEarlier := expected - received
+	return uint64(max(float64(job.BadRecordLimit().Of(expected))-skippedEarlier, 0))
 }

@@ -8,40 +8,52 @@ import (
 
 // If an exchange is small, the stages before and after it get few batches. That works well only if their run time
 // is proportional to their input size. A costly query, such as a fuzzy join, breaks this assumption, and can be
-// recognized only while it runs.
+// recognized only while it runs. The ledger then rebalances the stage: it stops the costly batches, and cuts their
+// ranges again into enough batches for the idle slots.
 
 const (
-	// costlyBatchTargetFactor sets the running time at which a batch counts as costly. That time is costlyBatchTargetFactor times
-	// Config.TargetDuration, plus one more Config.TargetDuration for every Config.InitialMaxBytes bytes of the batch's input.
+	// costlyBatchTargetFactor sets the running time at which a batch counts as costly. That time is
+	// costlyBatchTargetFactor times Config.TargetDuration, plus one more Config.TargetDuration for every
+	// Config.InitialMaxBytes bytes of the batch's input.
 	costlyBatchTargetFactor = 3
 	// minRebalanceParts is the minimum number of new batches for each costly batch that is stopped. With fewer, cutting
 	// again would not make up for the lost work.
 	minRebalanceParts = 2
 )
 
-// rebalanceIfCostly stops a stage's batches, and cuts their ranges into smaller batches that use all slots. It does so if
-// slots are idle while most of the stage runs much longer than its size suggests. A stage is rebalanced at most once.
+// rebalanceIfCostly stops a stage's batches, and cuts their ranges into smaller batches that use all slots. It does so
+// if slots are idle while most of the stage runs much longer than its size suggests. A stage is rebalanced at most
+// once.
 func (l *Ledger) rebalanceIfCostly(stage *stage) {
 	if !stage.isSizedByExchange() || stage.job.IsPaused || stage.job.user.isAtQuota() {
 		return
 	}
+
 	request := l.sizingRequestAtSpeed(stage, 0)
 	request.FreePositions = stage.durable.PositionCount
 	request.IsComputeHeavy = true
 	var costly []*batch
-	var positions model.Position
+	var costlyPositions model.Position
 	for _, span := range stage.batches.List {
-		if batch := span.Value; l.isUnexpectedlyCostly(batch) &&
-			l.nextBatchEnd(stage, batch.from, batch.to, request)-batch.from <= (batch.to-batch.from)/minRebalanceParts {
+		batch := span.Value
+		if !l.isUnexpectedlyCostly(batch) {
+			continue
+		}
+		size := batch.to - batch.from
+		newSize := l.nextBatchEnd(stage, batch.from, batch.to, request) - batch.from
+		if newSize <= size/minRebalanceParts {
 			costly = append(costly, batch)
-			positions = positions + batch.to - batch.from
+			costlyPositions += size
 		}
 	}
-	slots := len(costly) + len(stage.duplicateLeases) + l.fleet.FreeSlots
-	if positions <= stage.durable.PositionCount/2 || min(slots, request.Slots) < minRebalanceParts*len(costly) {
+
+	usableSlots := min(len(costly)+len(stage.duplicateLeases)+l.fleet.FreeSlots, request.Slots)
+	coversMostOfStage := costlyPositions > stage.durable.PositionCount/2
+	if !coversMostOfStage || usableSlots < minRebalanceParts*len(costly) {
 		return
 	}
-	// Reset the pace too. It was estimated from the bytes read, which overstates the speed of a costly query.
+
+	// Reset the speed too. It was estimated from the bytes read, which overstates the speed of a costly query.
 	stage.wasRebalanced = true
 	stage.speed = speedEstimate{}
 	for _, batch := range costly {
@@ -64,8 +76,12 @@ func (l *Ledger) isUnexpectedlyCostly(batch *batch) bool {
 	if batch.phase != batchLeased || batch.lease.isQueued() {
 		return false
 	}
+	if batch.firstFailedAt != 0 || batch.needsIsolation {
+		return false
+	}
+
 	sizing := &l.cfg.BatchSizing
-	healthy := batch.firstFailedAt == 0 && !batch.needsIsolation
 	runningTime := batch.lease.runningTime(l.now) - batch.lease.estimatedLinkWait(l.now)
-	return healthy && runningTime/sizing.TargetDuration >= time.Duration(costlyBatchTargetFactor+l.inputBytes(batch)/sizing.InitialMaxBytes)
+	allowedTargetDurations := costlyBatchTargetFactor + l.inputBytes(batch)/sizing.InitialMaxBytes
+	return runningTime/sizing.TargetDuration >= time.Duration(allowedTargetDurations)
 }

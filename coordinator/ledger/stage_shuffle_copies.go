@@ -23,13 +23,14 @@ func (l *Ledger) chooseShufflePartner(stage *stage, worker *workers.Worker) *wor
 	if !acceptsShuffleCopies(worker) || !stage.job.MayKeepOutputsLocal(stage.index) {
 		return nil
 	}
-	g := stage.group
-	if g.partnersFleetVersion != l.fleet.ReadySetVersion {
-		g.partnersByWorker = assignPartners(g.members)
-		g.partnersFleetVersion = l.fleet.ReadySetVersion
+
+	group := stage.group
+	if group.partnersFleetVersion != l.fleet.ReadySetVersion {
+		group.partnersByWorker = assignPartners(group.members)
+		group.partnersFleetVersion = l.fleet.ReadySetVersion
 	}
 
-	partner := g.partnersByWorker[worker.ID]
+	partner := group.partnersByWorker[worker.ID]
 	// After a failover, the workers that have yet to attach may be on other hosts.
 	if partner == nil || partner.Host == worker.Host && len(l.awaitedWorkers) > 0 {
 		return nil
@@ -60,22 +61,22 @@ func assignPartners(members []*workers.Worker) map[model.WorkerID]*workers.Worke
 		return cmp.Or(cmp.Compare(a.Host, b.Host), cmp.Compare(a.ID, b.ID))
 	})
 
-	sizes := map[string]int{}
-	ends := map[string]int{}
+	domainSizes := map[string]int{}
+	domainEnds := map[string]int{}
 	distance := 0
 	for i, worker := range ring {
 		domain := failureDomain(worker)
-		sizes[domain]++
-		ends[domain] = i + 1
-		distance = max(distance, sizes[domain])
+		domainSizes[domain]++
+		domainEnds[domain] = i + 1
+		distance = max(distance, domainSizes[domain])
 	}
 
 	partners := map[model.WorkerID]*workers.Worker{}
 	for i, worker := range ring {
 		domain := failureDomain(worker)
-		if others := len(ring) - sizes[domain]; others > 0 {
-			offset := (i + distance - ends[domain]) % others // never wraps around into the worker's own domain
-			partners[worker.ID] = ring[(ends[domain]+offset)%len(ring)]
+		if others := len(ring) - domainSizes[domain]; others > 0 {
+			offset := (i + distance - domainEnds[domain]) % others // never wraps around into the worker's own domain
+			partners[worker.ID] = ring[(domainEnds[domain]+offset)%len(ring)]
 		}
 	}
 	return partners
@@ -96,7 +97,7 @@ func (l *Ledger) suspendShuffleServer(lease *lease, unreachable *workpb.ShuffleS
 	}
 
 	l.fleet.SetRefusesShuffleCopies(worker, true)
-	l.emit(MigrateOutputs{worker.ID, worker.Session, job.ID, lease.worker.ID})
+	l.emit(MigrateOutputs{Worker: worker.ID, Session: worker.Session, Job: job.ID, ReportedBy: lease.worker.ID})
 }
 
 // unclaimedShuffleCopy is a copy that an ended lease may have left with its partner. It must stay for as long as a late
@@ -106,12 +107,12 @@ type unclaimedShuffleCopy struct {
 	kind model.LeaseKind
 }
 
-// recordUnclaimedCopy is called when a lease ends.
+// recordUnclaimedCopy remembers that an ended lease may have left a copy with its partner.
 func (j *job) recordUnclaimedCopy(lease *lease) {
 	wroteNoObject := model.IsSuccess(lease.outcome.GetClass()) && lease.outcome.Output.GetObject() == ""
 	if lease.shufflePartner != nil && !wroteNoObject {
-		drop := DropShuffleCopy{model.WorkerID(lease.shufflePartner.Worker), lease.batch.inputRange(), lease.fence}
-		j.unclaimedCopies = append(j.unclaimedCopies, unclaimedShuffleCopy{drop, lease.kind})
+		drop := DropShuffleCopy{Worker: model.WorkerID(lease.shufflePartner.Worker), Range: lease.batch.inputRange(), Fence: lease.fence}
+		j.unclaimedCopies = append(j.unclaimedCopies, unclaimedShuffleCopy{DropShuffleCopy: drop, kind: lease.kind})
 	}
 }
 
@@ -158,10 +159,10 @@ func (l *Ledger) repairWorkerOutputs(id model.WorkerID) {
 // the output may be in the store already, so only a reader can tell whether the job must restart.
 func (l *Ledger) repairOutput(o *workpb.Output) {
 	if producer := l.attachedShuffleServer(o.ShuffleServer); producer != nil && l.mayHaveLostCopies(o.Partner) {
-		l.emit(RepairOutput{producer.ID, producer.Session, o.Object})
+		l.emit(RepairOutput{Worker: producer.ID, Session: producer.Session, Object: o.Object})
 	}
 	if partner := l.attachedShuffleServer(o.Partner); partner != nil && l.mayHaveLostCopies(o.ShuffleServer) {
-		l.emit(RepairOutput{partner.ID, partner.Session, o.Object})
+		l.emit(RepairOutput{Worker: partner.ID, Session: partner.Session, Object: o.Object})
 	}
 }
 

@@ -11,7 +11,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// This file handles a reader that finds no copy of an output. The comment of package exchange explains the protocol.
+// This file handles a reader that finds no copy of an output on the shuffle servers. The comment of package exchange
+// explains the whole protocol; the ledger's part is as follows.
+//
+//  1. handleUnreachableShuffle ends the reader's lease, and creates a migration for each server that it couldn't reach.
+//  2. requestMigrations asks those servers to move the job's outputs to the store, while the job waits.
+//  3. A migration ends when its server confirms it or is given up on, and the batch then runs again.
+//  4. If a lease that was granted after the migrations still can't fetch the output, it is lost and the job restarts.
 
 // outputMigration is a request for a shuffle server to move a job's outputs to the store.
 type outputMigration struct {
@@ -51,6 +57,7 @@ func (l *Ledger) handleUnreachableShuffle(lease *lease, outcome *workpb.Outcome)
 	shuffleServers := job.ShuffleServers()
 	// If the job was already waiting for a shuffle server, a timer is already set.
 	wasWaiting := job.pendingMigration() != nil
+
 	for _, m := range job.migrations {
 		mayRepeat := m.hasEnded && !m.isConfirmed && !m.isRepeated
 		if mayRepeat && l.mayConfirmMigration(l.fleet.Get(m.worker)) {
@@ -58,6 +65,7 @@ func (l *Ledger) handleUnreachableShuffle(lease *lease, outcome *workpb.Outcome)
 		}
 	}
 
+	// The output is lost if none of its servers can move it to the store any more.
 	mayStillMigrate := func(name string) bool {
 		m := job.migrationForWorker(model.WorkerID(name))
 		return shuffleServers[model.WorkerID(name)] && (m == nil || !l.wasGrantedAfterMigration(lease, m))
@@ -72,6 +80,7 @@ func (l *Ledger) handleUnreachableShuffle(lease *lease, outcome *workpb.Outcome)
 			job.migrations = append(job.migrations, &outputMigration{worker: worker, reportedBy: lease.worker.ID})
 		}
 	}
+
 	l.endLease(lease, endStopped, "")
 	if !wasWaiting {
 		l.requestMigrations(job)
@@ -83,8 +92,8 @@ func (l *Ledger) wasGrantedAfterMigration(lease *lease, m *outputMigration) bool
 	return m.hasEnded && lease.fence.Term == l.term && lease.fence.LeaseNumber > m.lastLeaseNumberAtEnd
 }
 
-// requestMigrations sends a job's unanswered migration requests. It gives up on shuffle servers that are dead, or have been
-// silent for one lease time. It reschedules itself until the wait is over, because an order is lost when its
+// requestMigrations sends a job's unanswered migration requests. It gives up on shuffle servers that are dead, or have
+// been silent for one lease time. It reschedules itself until the wait is over, because an order is lost when its
 // session breaks.
 func (l *Ledger) requestMigrations(job *job) {
 	for _, m := range job.migrations {
@@ -94,7 +103,7 @@ func (l *Ledger) requestMigrations(job *job) {
 			l.endMigration(job, m)
 		case worker.IsAttached && worker.Session != m.sentInSession:
 			m.sentInSession = worker.Session
-			l.emit(MigrateOutputs{worker.ID, worker.Session, job.ID, m.reportedBy})
+			l.emit(MigrateOutputs{Worker: worker.ID, Session: worker.Session, Job: job.ID, ReportedBy: m.reportedBy})
 		}
 	}
 	if job.pendingMigration() != nil {
@@ -104,7 +113,11 @@ func (l *Ledger) requestMigrations(job *job) {
 
 // mayConfirmMigration reports whether a worker, which may be nil, is worth waiting for.
 func (l *Ledger) mayConfirmMigration(worker *workers.Worker) bool {
-	return worker != nil && !worker.IsDead(l.now) && l.now < max(lastReachableAt(worker), l.resumedAt).Add(l.cfg.Fleet.LeaseDuration)
+	if worker == nil || worker.IsDead(l.now) {
+		return false
+	}
+	silentSince := max(lastReachableAt(worker), l.resumedAt)
+	return l.now < silentSince.Add(l.cfg.Fleet.LeaseDuration)
 }
 
 // lastReachableAt returns when a shuffle server last had a session that could deliver an answer.
@@ -115,12 +128,15 @@ func lastReachableAt(worker *workers.Worker) model.Time {
 	return max(worker.LastMessageAt, worker.DisconnectedAt)
 }
 
+// handleOutputsMigrated ends a migration that its shuffle server has confirmed.
 func (l *Ledger) handleOutputsMigrated(e OutputsMigrated) {
-	if job := l.liveJobs[e.Job]; job != nil {
-		if m := job.migrationForWorker(e.Worker); m != nil && !m.hasEnded && m.sentInSession == e.Session {
-			m.isConfirmed = true
-			l.endMigration(job, m)
-		}
+	job := l.liveJobs[e.Job]
+	if job == nil {
+		return
+	}
+	if m := job.migrationForWorker(e.Worker); m != nil && !m.hasEnded && m.sentInSession == e.Session {
+		m.isConfirmed = true
+		l.endMigration(job, m)
 	}
 }
 
@@ -131,8 +147,8 @@ func (l *Ledger) endMigration(job *job, m *outputMigration) {
 	l.notifyJobChanged(job.ID)
 }
 
-// dropLocalOutputs tells workers to delete the outputs that they hold between two positions. The orders are sent once this
-// step's facts are durable.
+// dropLocalOutputs tells workers to delete the outputs that they hold between two positions. The orders are sent once
+// this step's facts are durable.
 func (l *Ledger) dropLocalOutputs(list []state.OutputSpan, from, to model.Position) {
 	objectsByWorker := map[string][]string{}
 	for i := 0; i < len(list) && list[i].To <= to; i++ {
@@ -143,7 +159,8 @@ func (l *Ledger) dropLocalOutputs(list []state.OutputSpan, from, to model.Positi
 			objectsByWorker[server.Worker] = append(objectsByWorker[server.Worker], list[i].Value.Object)
 		}
 	}
+
 	for _, worker := range slices.Sorted(maps.Keys(objectsByWorker)) {
-		l.emitWhenDurable(DropLocalOutputs{model.WorkerID(worker), objectsByWorker[worker]})
+		l.emitWhenDurable(DropLocalOutputs{Worker: model.WorkerID(worker), Objects: objectsByWorker[worker]})
 	}
 }

@@ -8,16 +8,19 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A stream's driver runs as a chain of leases, each of which ends with a checkpoint. The stream produces no
-// results between two leases. To keep that gap short, the next lease inherits the slots of the previous lease,
-// without waiting for its job's turn.
+// A stream's driver runs as a chain of leases, each of which ends with a checkpoint. The stream produces no results
+// between two leases, so the next lease inherits the slots of the previous one, without waiting for its job's turn.
+//
+//  1. When a lease succeeds, reserveSlotsForDriver reserves its slots.
+//  2. Once the worker has credit, tryGrantReservedDriver grants the next lease there, unless another job outranks it.
+//  3. If a stream is left with executors but no driver, placeStreamDrivers gives the driver an executor's slot.
 
-// driverPreemptionWaitFactor is the factor by which PreemptAfter is raised for a stream's driver, so that ordinary batches are
-// preempted first.
+// driverPreemptionWaitFactor is the factor by which PreemptAfter is raised for a stream's driver, so that ordinary
+// batches are preempted first.
 const driverPreemptionWaitFactor = 2
 
-// driverReservation is a set of slots on a worker that is reserved for a stream's next driver lease. The reservation lasts
-// until the worker is next offered leases.
+// driverReservation is a set of slots on a worker that is reserved for a stream's next driver lease. The reservation
+// lasts until the worker is next offered leases.
 type driverReservation struct {
 	job       *job
 	slotCount int
@@ -31,8 +34,8 @@ func (s *stage) driverLease() *lease {
 	return s.batches.List[0].Value.lease
 }
 
-// passesSlotsToDriver reports whether the slots of a successful lease should be reserved for the next driver lease of its
-// job. Besides driver leases, this applies to the planning lease of a job that replaces a stream, because the
+// passesSlotsToDriver reports whether the slots of a successful lease should be reserved for the next driver lease of
+// its job. Besides driver leases, this applies to the planning lease of a job that replaces a stream, because the
 // planning may have run in the old stream's slot.
 func (ls *lease) passesSlotsToDriver() bool {
 	return ls.isDriver() || ls.kind == model.KindPlan && ls.batch.stage.job.Settings.ReplacedJob != 0
@@ -41,7 +44,8 @@ func (ls *lease) passesSlotsToDriver() bool {
 // reserveSlotsForDriver reserves the slots of an ended lease for the next driver lease of its job.
 func (l *Ledger) reserveSlotsForDriver(lease *lease) {
 	load := l.loadsByWorker[lease.worker]
-	load.driverReservations = append(load.driverReservations, driverReservation{lease.batch.stage.job, lease.slots})
+	reservation := driverReservation{job: lease.batch.stage.job, slotCount: lease.slots}
+	load.driverReservations = append(load.driverReservations, reservation)
 }
 
 // nextDriverBatch returns a stream's next batch if the stream is waiting for a driver lease, and nil otherwise.
@@ -52,12 +56,14 @@ func (l *Ledger) nextDriverBatch(job *job) *batch {
 	return nil
 }
 
-// tryGrantReservedDriver grants a driver lease in slots that were reserved for it on the worker, and reports whether it did. The
-// worker must have credit.
+// tryGrantReservedDriver uses up the worker's reservations until one leads to a grant, and reports whether one did. The
+// grant is for the stream's driver, or for a job that outranks it. The worker must have credit.
 func (l *Ledger) tryGrantReservedDriver(worker *workers.Worker) bool {
-	for load := l.loadsByWorker[worker]; len(load.driverReservations) > 0; {
+	load := l.loadsByWorker[worker]
+	for len(load.driverReservations) > 0 {
 		reserved := load.driverReservations[0]
 		load.driverReservations = slices.Delete(load.driverReservations, 0, 1)
+
 		stage := reserved.job.oldestStage()
 		batch := l.nextDriverBatch(reserved.job)
 		lacksGPUs := stage.needs.GPUs > 0 && l.chooseGPUs(stage, worker) == 0
@@ -65,10 +71,12 @@ func (l *Ledger) tryGrantReservedDriver(worker *workers.Worker) bool {
 		if !fits || reserved.job.user.isAtQuota() || !l.canRunDriverOn(batch, worker) {
 			continue
 		}
+
 		if other := l.batchOutrankingDriver(reserved.job, worker); other != nil {
 			l.grantBatch(other, worker)
 			return true
 		}
+
 		if batch.isPlaceholder {
 			batch = l.addBatch(stage, batch.from, l.batchSizedForWorker(stage, worker, batch.from, batch.to).to)
 		}
@@ -84,8 +92,8 @@ func (l *Ledger) canRunDriverOn(batch *batch, worker *workers.Worker) bool {
 	return !batch.needsWholeWorker() && l.isolatedLeaseOn(worker) == nil && l.checkSuitabilityAndTime(batch, worker).Kind == placement.OK
 }
 
-// batchOutrankingDriver checks whether another job takes precedence over a stream for the stream's reserved slots on a worker. It
-// returns that job's batch, or nil.
+// batchOutrankingDriver returns another job's batch that takes precedence over a stream for the stream's reserved
+// slots, or nil. It may cut a new batch for that job.
 func (l *Ledger) batchOutrankingDriver(stream *job, worker *workers.Worker) *batch {
 	for job := range l.queuedJobsForWorker(worker) {
 		if l.outranksStreamDriver(job, stream) {
@@ -99,28 +107,31 @@ func (l *Ledger) batchOutrankingDriver(stream *job, worker *workers.Worker) *bat
 
 // outranksStreamDriver reports whether a queued job takes precedence over a stream's driver.
 func (l *Ledger) outranksStreamDriver(job, stream *job) bool {
-	usable := func(lease *lease) bool { return job.queue.group.checkRequirements(lease.worker).Kind == placement.OK }
+	isUsableByJob := func(lease *lease) bool { return job.queue.group.checkRequirements(lease.worker).Kind == placement.OK }
 	switch {
 	case model.JobID(job.Settings.ReplacedJob) == stream.ID:
 		return job.leaseCount == 0
 	// The driver stays, because the other job can take the slot of one of the stream's executors instead.
-	case slices.ContainsFunc(stream.oldestStage().executors.leases, usable):
+	case slices.ContainsFunc(stream.oldestStage().executors.leases, isUsableByJob):
 		return false
 	case job.fairShare.priority != stream.fairShare.priority:
 		return job.fairShare.priority > stream.fairShare.priority
 	}
-	return job.user.runningSlots < stream.user.runningSlots && l.now.Sub(job.waitingSince) >= driverPreemptionWaitFactor*l.cfg.PreemptAfter
+
+	hasWaitedLong := l.now.Sub(job.waitingSince) >= driverPreemptionWaitFactor*l.cfg.PreemptAfter
+	return hasWaitedLong && job.user.runningSlots < stream.user.runningSlots
 }
 
-// isStarvedByDrivers reports whether a batch would never get a slot on a worker, because streams' drivers occupy all slots
-// and the batch can't displace any driver.
+// isStarvedByDrivers reports whether a batch would never get a slot on a worker, because streams' drivers occupy all
+// slots and the batch can't displace any driver.
 func (l *Ledger) isStarvedByDrivers(batch *batch, worker *workers.Worker) bool {
 	job := batch.stage.job
-	yields := func(lease *lease) bool {
+	wouldYield := func(lease *lease) bool {
 		stream := lease.batch.stage.job
 		return stream == job || model.JobID(job.Settings.ReplacedJob) == stream.ID || job.Settings.Priority > stream.Settings.Priority
 	}
-	return worker.LeasedSlots >= worker.Slots && !l.hasNonDriverLeases(worker) && !slices.ContainsFunc(l.loadsByWorker[worker].leases, yields)
+	isFullOfDrivers := worker.LeasedSlots >= worker.Slots && !l.hasNonDriverLeases(worker)
+	return isFullOfDrivers && !slices.ContainsFunc(l.loadsByWorker[worker].leases, wouldYield)
 }
 
 // placeStreamDrivers finds slots for the drivers of streams that currently have only executors. If no slot is free, the
@@ -145,12 +156,14 @@ func (l *Ledger) placeStreamDrivers() {
 // executorToEvictForDriver returns one of the stream's executors whose slot the driver could take now, or nil.
 func (l *Ledger) executorToEvictForDriver(stage *stage) *lease {
 	batch := l.nextDriverBatch(stage.job)
-	awaitsCredit := func(worker *workers.Worker) bool {
-		return worker.IsReady() && slices.ContainsFunc(l.loadsByWorker[worker].driverReservations, func(s driverReservation) bool { return s.job == stage.job })
+	isForStream := func(r driverReservation) bool { return r.job == stage.job }
+	awaitsCredit := func(worker *workers.Worker) bool { // the driver will start there, so no executor has to go
+		return worker.IsReady() && slices.ContainsFunc(l.loadsByWorker[worker].driverReservations, isForStream)
 	}
 	if batch == nil || slices.ContainsFunc(stage.group.members, awaitsCredit) {
 		return nil
 	}
+
 	for _, lease := range stage.executors.leases {
 		if lease.worker.IsReady() && l.canRunDriverOn(batch, lease.worker) {
 			return lease

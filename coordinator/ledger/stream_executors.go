@@ -69,13 +69,14 @@ func (l *Ledger) addExecutor(lease *lease) {
 	}
 }
 
-// removeExecutor notes the end of an executor.
+// removeExecutor records the end of an executor.
 func (l *Ledger) removeExecutor(lease *lease, cause leaseEndCause) {
 	stage := lease.batch.stage
 	stage.executors.leases = removeElement(stage.executors.leases, lease)
 	if len(stage.executors.leases) == 0 {
 		l.stagesWithExecutors = removeElement(l.stagesWithExecutors, stage)
 	}
+
 	if lease.hasSlot {
 		stage.job.unloggedSlotTime.Useful += lease.slotTime(lease.runningTime(l.now))
 	}
@@ -104,11 +105,17 @@ func (l *Ledger) handleExecutorOutcome(lease *lease, o *workpb.Outcome) {
 		cause = endReturned
 	case model.IsWorkerSpecificFailure(o.Class):
 		l.counters.countFailedAttempt(o.Class)
-		pause = ineligibility{class: model.ClassIneligible, expiresAt: model.Never, reason: truncatedFailureMessage(o.Failure), pool: l.workerPool(lease.worker)}
+		pause = ineligibility{
+			class:     model.ClassIneligible,
+			expiresAt: model.Never,
+			reason:    truncatedFailureMessage(o.Failure),
+			pool:      l.workerPool(lease.worker),
+		}
 	default:
 		l.counters.countFailedAttempt(o.Class)
 		pause.expiresAt = l.now.Add(l.cfg.Fleet.LeaseDuration)
 	}
+
 	l.pauseExecutorsOnWorker(lease, pause)
 	lease.outcome = o
 	l.endLease(lease, cause, "")
@@ -119,9 +126,12 @@ func (l *Ledger) handleExecutorOutcome(lease *lease, o *workpb.Outcome) {
 func (l *Ledger) pauseExecutorsOnWorker(lease *lease, pause ineligibility) {
 	list := &lease.batch.stage.executors.ineligibilities
 	worker := lease.worker
-	if old := list.findActive(worker, l.now); pause.expiresAt <= l.now || old != nil && old.expiresAt >= pause.expiresAt {
+	current := list.findActive(worker, l.now)
+	isAlreadyCovered := current != nil && current.expiresAt >= pause.expiresAt
+	if pause.expiresAt <= l.now || isAlreadyCovered {
 		return
 	}
+
 	pause.worker = worker.ID
 	pause.incarnation = worker.Incarnation
 	// Clone the list, because batches share it.
@@ -138,6 +148,7 @@ func (l *Ledger) inheritedExecutorBatch(fence model.Fence, r model.Range) *batch
 	if !inherited || job == nil || fence.RequiredFacts < job.RequiredFacts {
 		return nil
 	}
+
 	stage := job.oldestStage()
 	if stage.role != roleStream || stage.index != r.Stage || len(stage.executors.leases) >= l.maxExecutors(stage) {
 		return nil
@@ -145,36 +156,39 @@ func (l *Ledger) inheritedExecutorBatch(fence model.Fence, r model.Range) *batch
 	return stage.newExecutorBatch()
 }
 
-// jobsInFairShareOrder is like turns, but treats streams that need an executor differently. Such a stream is ranked among its
-// user's jobs of the same priority by the number of slots that each job currently runs, relative to its weight.
-// The stream's past work is ignored, because a stream needs its slots at all times.
+// jobsInFairShareOrder is like queuedJobsForWorker, but treats streams that need an executor differently. Such a stream
+// is ranked among its user's jobs of the same priority by the number of slots that each job currently runs, relative to
+// its weight. The stream's past work is ignored, because a stream needs its slots at all times.
 func (l *Ledger) jobsInFairShareOrder(worker *workers.Worker) iter.Seq[*job] {
 	return func(yield func(*job) bool) {
-		var streams []*job // streams of one user and priority, sorted by compareWeightedRunningSlots
-		yieldBefore := func(job *job) bool {
-			for ; len(streams) > 0; streams = streams[1:] {
-				sameShare := job != nil && job.fairShare == streams[0].fairShare
-				if sameShare && (l.needsExecutor(job.oldestStage()) || compareWeightedRunningSlots(job, streams[0]) < 0) {
+		// Streams that need an executor are deferred until their rank comes up. They all have the same user and
+		// priority, and are sorted by compareWeightedRunningSlots.
+		var deferred []*job
+		yieldStreamsBefore := func(job *job) bool { // a nil job ranks last
+			for ; len(deferred) > 0; deferred = deferred[1:] {
+				sameShare := job != nil && job.fairShare == deferred[0].fairShare
+				if sameShare && (l.needsExecutor(job.oldestStage()) || compareWeightedRunningSlots(job, deferred[0]) < 0) {
 					break
 				}
-				if !yield(streams[0]) {
+				if !yield(deferred[0]) {
 					return false
 				}
 			}
 			return true
 		}
+
 		for job := range l.queuedJobsForWorker(worker) {
-			if !yieldBefore(job) {
+			if !yieldStreamsBefore(job) {
 				return
 			}
 			if l.needsExecutor(job.oldestStage()) {
-				i, _ := slices.BinarySearchFunc(streams, job, compareWeightedRunningSlots)
-				streams = slices.Insert(streams, i, job)
+				i, _ := slices.BinarySearchFunc(deferred, job, compareWeightedRunningSlots)
+				deferred = slices.Insert(deferred, i, job)
 			} else if !yield(job) {
 				return
 			}
 		}
-		yieldBefore(nil)
+		yieldStreamsBefore(nil)
 	}
 }
 

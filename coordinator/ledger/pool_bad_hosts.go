@@ -10,8 +10,10 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A pool starts its workers last on the hosts where a running job has failed. Workers that already run there still get
-// other jobs' batches. See fail_blame.go.
+// A host on which a job has failed may be broken, so the ledger asks the host's pool to prefer other hosts for as long
+// as the job runs. Workers that are already on the host still receive other jobs' batches. If the pool is full and has
+// no worker elsewhere, the ledger names an idle worker for it to replace. fail_blame.go decides when a host is at
+// fault.
 
 // maxBadHosts limits the bad hosts of a job, and of a pool.
 const maxBadHosts = 100
@@ -24,10 +26,14 @@ type badHost struct {
 
 // markBadHost makes a worker's pool try its host last, for as long as the job runs.
 func (l *Ledger) markBadHost(job *job, worker *workers.Worker, reason string) {
-	if p := l.workerPool(worker); p != nil && worker.Host != "" {
-		job.unmarkBadHost(worker.Host)
-		job.badHosts = append(job.badHosts[max(len(job.badHosts)+1-maxBadHosts, 0):], badHost{p, worker.Host, reason})
+	p := l.workerPool(worker)
+	if p == nil || worker.Host == "" {
+		return
 	}
+
+	job.unmarkBadHost(worker.Host)
+	excess := max(len(job.badHosts)+1-maxBadHosts, 0)
+	job.badHosts = append(job.badHosts[excess:], badHost{pool: p, host: worker.Host, reason: reason})
 }
 
 // unmarkBadHost undoes markBadHost.
@@ -35,12 +41,13 @@ func (j *job) unmarkBadHost(host string) {
 	j.badHosts = slices.DeleteFunc(j.badHosts, func(b badHost) bool { return b.host == host })
 }
 
-// poolBadHosts returns Pool.bad_hosts.
+// poolBadHosts returns the hosts that a pool should avoid, because a live job has failed there or the disk is full.
 func (l *Ledger) poolBadHosts(p *pool) (list []*pb.BadHost) {
 	add := func(host, reason string) {
 		list = slices.DeleteFunc(list, func(b *pb.BadHost) bool { return b.Host == host })
 		list = append(list[max(len(list)+1-maxBadHosts, 0):], &pb.BadHost{Host: host, Reason: reason})
 	}
+
 	for _, id := range slices.Sorted(maps.Keys(l.jobsWithFailures)) {
 		for _, bad := range l.liveJobs[id].badHosts {
 			if bad.pool == p {
@@ -48,6 +55,7 @@ func (l *Ledger) poolBadHosts(p *pool) (list []*pb.BadHost) {
 			}
 		}
 	}
+
 	for _, name := range p.attachedWorkerNames {
 		if worker := l.fleet.Get(model.WorkerID(name)); worker != nil && worker.IsDiskFull {
 			add(worker.Host, "its disk is full")
@@ -56,8 +64,8 @@ func (l *Ledger) poolBadHosts(p *pool) (list []*pb.BadHost) {
 	return list
 }
 
-// canStartOnOtherHost reports whether a pool can start its first worker on another host than this one. If it has one there
-// already, only that worker counts, because the pool may be unable to start more.
+// canStartOnOtherHost reports whether a pool can start its first worker on another host than this one. If it has one
+// there already, only that worker counts, because the pool may be unable to start more.
 func (l *Ledger) canStartOnOtherHost(p *pool, host string) bool {
 	staysElsewhere := func(name string) bool {
 		worker := l.fleet.Get(model.WorkerID(name))
@@ -68,12 +76,13 @@ func (l *Ledger) canStartOnOtherHost(p *pool, host string) bool {
 	return host != "" && hasOther && !slices.ContainsFunc(p.attachedWorkerNames, staysElsewhere)
 }
 
-// chooseWorkerToReplace picks an idle worker that a pool can stop, to make room for a worker on another host. It returns ""
-// unless the pool is full, and the batch avoids the only host of its workers.
+// chooseWorkerToReplace picks an idle worker that a pool can stop, to make room for a worker on another host. It
+// returns "" unless the pool is full, and the batch avoids the only host of its workers.
 func (l *Ledger) chooseWorkerToReplace(p *pool, batch *batch) (idle string) {
 	if len(p.attachedWorkerNames) < int(p.Max) || !l.jobsWithFailures[batch.stage.job.ID] {
 		return ""
 	}
+
 	for _, name := range p.attachedWorkerNames {
 		worker := l.fleet.Get(model.WorkerID(name))
 		if worker == nil || worker.IsDraining || l.checkWorkerSuitability(batch, worker).Kind == placement.OK {

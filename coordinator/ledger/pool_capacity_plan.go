@@ -12,18 +12,26 @@ import (
 	"github.com/millrace/millrace/internal/contract/needs"
 )
 
-// These limits bound the time that computing one placement takes.
+// This file converts the leases that the jobs want into a number of workers, by bin packing. It grants nothing.
+// planCapacity places each wanted lease on the first of these that can run it:
+//
+//  1. the worker that already runs it (placeRunningLeases),
+//  2. an attached worker with spare capacity (placeOnAttachedWorkers), or
+//  3. a new worker from a pool (placeOnNewWorkers).
+//
+// Each lease is therefore counted only once, even if several kinds of workers could run it.
+
+// These limits bound the time that computing one plan takes.
 const (
-	// Once maxPlannedLeases leases are placed, each further job gets at most maxPlannedLeases divided by the number of jobs.
+	// Once maxPlannedLeases leases are placed, each further job gets at most maxPlannedLeases divided by the number of
+	// jobs.
 	maxPlannedLeases = 100_000
-	// maxCapacityPlanRejections limits how often a placement may find that a worker can't finish a batch. After that, such a
+	// maxCapacityPlanRejections limits how often a plan may find that a worker can't finish a batch. After that, such a
 	// worker is treated as full for all jobs of the same group, and is not tried again.
 	maxCapacityPlanRejections = 50_000
 )
 
-// capacityPlan is a dry run of scheduling, which counts the workers that the jobs need. It assigns each wanted lease
-// to the worker that already runs it, to an attached worker with room, or to a new worker from a pool. So a lease
-// is counted only once, even if several kinds of workers could run it.
+// capacityPlan is a dry run of scheduling, which counts the workers that the jobs need.
 type capacityPlan struct {
 	ledger                *Ledger
 	binsByWorker          map[*workers.Worker]*workerBin
@@ -34,29 +42,31 @@ type capacityPlan struct {
 	workerToReplaceByPool map[*pool]string // see chooseWorkerToReplace
 }
 
-// workerBin tracks how much of one worker a placement has used.
+// workerBin tracks how much of one worker a plan has used.
 type workerBin struct {
 	worker    *workers.Worker
 	usedSlots int
 	usedGPUs  needs.Share
 }
 
-// poolGrowth tracks the new workers that a placement requests from one pool.
+// poolGrowth tracks the new workers that a plan requests from one pool.
 type poolGrowth struct {
 	pool                 *pool
 	newWorkers, newSlots int
 	newestBin            *workerBin // the bin of the newest worker; may be nil
 }
 
-// WantedSlotsAndWorkers returns how many slots and workers of the given kind the jobs could use, ignoring the pools' limits. A
-// worker is of that kind if it has the kind's labels. The kind may be nil.
+// WantedSlotsAndWorkers returns how many slots and workers of the given kind the jobs could use, ignoring the pools'
+// limits. A worker is of that kind if it has the kind's labels. The kind may be nil.
 func (l *Ledger) WantedSlotsAndWorkers(kind *pb.WorkerKind, at model.Time) (slots, count int) {
-	rest := l.newPool(&pb.Pool{Kind: kind, Max: math.MaxInt32}, kind.GetLabels())
-	return l.planCapacity(append(slices.Clip(l.pools), rest), nil, max(at, l.now)).neededSlotsAndWorkers(rest.labels)
+	// Whatever the real pools can't supply goes to an imaginary pool of this kind.
+	unlimited := l.newPool(&pb.Pool{Kind: kind, Max: math.MaxInt32}, kind.GetLabels())
+	plan := l.planCapacity(append(slices.Clip(l.pools), unlimited), nil, max(at, l.now))
+	return plan.neededSlotsAndWorkers(unlimited.labels)
 }
 
-// planCapacity computes a placement for the wanted leases of all jobs. It skips pools that currently fail to start
-// workers, except for the pool that is asking.
+// planCapacity computes a plan for the wanted leases of all jobs. It skips pools that currently fail to start
+// workers, except for the requester, which may be nil.
 func (l *Ledger) planCapacity(pools []*pool, requester *pool, at model.Time) *capacityPlan {
 	plan := &capacityPlan{
 		ledger:                l,
@@ -75,70 +85,81 @@ func (l *Ledger) planCapacity(pools []*pool, requester *pool, at model.Time) *ca
 			plan.poolGrowths = append(plan.poolGrowths, poolGrowth{pool: p})
 		}
 	}
+
+	// Place the running leases of all jobs first, so that no new lease takes their slots.
 	var waiting []leaseDemand
 	budget := maxPlannedLeases
 	for _, durableJob := range l.state.Jobs {
-		if job := l.liveJobs[durableJob.ID]; job != nil {
-			for _, demand := range l.leaseDemands(job, max(budget, maxPlannedLeases/len(l.liveJobs), 1), at) {
-				budget -= demand.wantedLeases
-				demand.wantedLeases -= plan.placeRunningLeases(demand.runningLeases, demand.wantedLeases)
-				if demand.wantedLeases > 0 {
-					waiting = append(waiting, demand)
-				}
+		job := l.liveJobs[durableJob.ID]
+		if job == nil {
+			continue
+		}
+		maxLeases := max(budget, maxPlannedLeases/len(l.liveJobs), 1)
+		for _, demand := range l.leaseDemands(job, maxLeases, at) {
+			budget -= demand.wantedLeases
+			demand.wantedLeases -= plan.placeRunningLeases(demand.runningLeases, demand.wantedLeases)
+			if demand.wantedLeases > 0 {
+				waiting = append(waiting, demand)
 			}
 		}
 	}
+
 	for _, demand := range waiting {
 		plan.placeNewLeases(demand.stage, demand.wantedLeases)
 	}
 	return plan
 }
 
-// placeRunningLeases assigns running leases to their current workers, oldest first, up to the given maximum. It returns the
-// number of leases that it has assigned.
-func (c *capacityPlan) placeRunningLeases(running []*lease, maxLeases int) (n int) {
+// placeRunningLeases assigns running leases to their current workers, oldest first, up to the given maximum. It returns
+// the number of leases that it has assigned.
+func (c *capacityPlan) placeRunningLeases(running []*lease, maxLeases int) (placed int) {
 	slices.SortStableFunc(running, func(a, b *lease) int { return cmp.Compare(a.startedAt, b.startedAt) })
 	for _, lease := range running {
-		if b, stage := c.binsByWorker[lease.worker], lease.batch.stage; b != nil && n < maxLeases {
-			b.usedSlots += lease.slots
-			b.usedGPUs += stage.needs.GPUs
+		if bin, stage := c.binsByWorker[lease.worker], lease.batch.stage; bin != nil && placed < maxLeases {
+			bin.usedSlots += lease.slots
+			bin.usedGPUs += stage.needs.GPUs
 			c.plannedSlotsByUser[stage.job.user] += lease.slots
-			n++
+			placed++
 		}
 	}
-	return n
+	return placed
 }
 
 // placeNewLeases places n more leases of a stage, as far as its user's quota and the pools allow.
 func (c *capacityPlan) placeNewLeases(stage *stage, n int) {
-	u := stage.job.user
+	user := stage.job.user
 	slotsPerLease := stage.group.estimateSlotsPerLease()
-	if u.slotQuota > 0 {
-		n = min(n, max(u.slotQuota-c.plannedSlotsByUser[u]+slotsPerLease-1, 0)/slotsPerLease)
+	if user.slotQuota > 0 {
+		quotaLeft := user.slotQuota - c.plannedSlotsByUser[user]
+		n = min(n, max(quotaLeft+slotsPerLease-1, 0)/slotsPerLease) // rounded up
 	}
+
 	batch := cmp.Or(c.ledger.peekNextBatch(stage), &batch{stage: stage, kind: stage.batchKind()})
 	unplaced := c.placeOnAttachedWorkers(batch, n)
 	for i := 0; i < len(c.poolGrowths) && unplaced > 0; i++ {
 		unplaced = c.placeOnNewWorkers(&c.poolGrowths[i], batch, unplaced)
 	}
-	c.plannedSlotsByUser[u] += (n - unplaced) * slotsPerLease
+	c.plannedSlotsByUser[user] += (n - unplaced) * slotsPerLease
 }
 
-// placeOnAttachedWorkers places up to n leases with the same needs as the batch on attached workers. It returns how many leases
-// remain unplaced.
+// placeOnAttachedWorkers places up to n leases with the same needs as the batch on attached workers. It returns how
+// many leases remain unplaced.
 func (c *capacityPlan) placeOnAttachedWorkers(batch *batch, n int) int {
 	stage := batch.stage
 	open, known := c.openBinsByGroup[stage.group]
 	if !known {
 		for _, worker := range stage.group.members {
-			if b := c.binsByWorker[worker]; worker.IsReady() && b.usedSlots < worker.Slots {
-				open = append(open, b)
+			if bin := c.binsByWorker[worker]; worker.IsReady() && bin.usedSlots < worker.Slots {
+				open = append(open, bin)
 			}
 		}
+		// Fill the fullest workers first, so that the others can be stopped.
 		slices.SortFunc(open, func(a, b *workerBin) int {
 			return cmp.Or(cmp.Compare(b.usedSlots, a.usedSlots), cmp.Compare(a.worker.ID, b.worker.ID))
 		})
 	}
+
+	// A bin that leaves leases unplaced counts as full. It moves to the front, and later calls skip it.
 	full := 0
 	for i := 0; i < len(open) && n > 0; i++ {
 		if c.ledger.checkSuitabilityAndTime(batch, open[i].worker).Kind == placement.OK {
@@ -158,29 +179,30 @@ func (c *capacityPlan) placeOnAttachedWorkers(batch *batch, n int) int {
 	return n
 }
 
-// placeOnNewWorkers places up to n leases with the same needs as the batch on new workers of a pool. It returns how many leases remain
-// unplaced.
-func (c *capacityPlan) placeOnNewWorkers(g *poolGrowth, batch *batch, n int) int {
+// placeOnNewWorkers places up to n leases with the same needs as the batch on new workers of a pool. It returns how
+// many leases remain unplaced.
+func (c *capacityPlan) placeOnNewWorkers(growth *poolGrowth, batch *batch, n int) int {
 	stage := batch.stage
-	if c.ledger.checkPoolEligibility(g.pool, batch).Kind != placement.OK {
+	if c.ledger.checkPoolEligibility(growth.pool, batch).Kind != placement.OK {
 		return n
 	}
-	if c.workerToReplaceByPool[g.pool] == "" {
-		c.workerToReplaceByPool[g.pool] = c.ledger.chooseWorkerToReplace(g.pool, batch)
+	if c.workerToReplaceByPool[growth.pool] == "" {
+		c.workerToReplaceByPool[growth.pool] = c.ledger.chooseWorkerToReplace(growth.pool, batch)
 	}
-	worker := c.ledger.hypotheticalPoolWorker(g.pool, stage)
+
+	worker := c.ledger.hypotheticalPoolWorker(growth.pool, stage)
 	for {
-		if g.newestBin != nil {
-			g.newestBin.worker = worker
-			taken := g.newestBin.placeLeases(stage, n)
-			n -= taken
-			g.newSlots += taken * stage.group.slotsPerLease(worker)
+		if growth.newestBin != nil {
+			growth.newestBin.worker = worker
+			placed := growth.newestBin.placeLeases(stage, n)
+			n -= placed
+			growth.newSlots += placed * stage.group.slotsPerLease(worker)
 		}
-		if n == 0 || len(g.pool.attachedWorkerNames)+g.newWorkers >= int(g.pool.Max) {
+		if n == 0 || len(growth.pool.attachedWorkerNames)+growth.newWorkers >= int(growth.pool.Max) {
 			return n
 		}
-		g.newestBin = &workerBin{}
-		g.newWorkers++
+		growth.newestBin = &workerBin{}
+		growth.newWorkers++
 	}
 }
 
@@ -188,35 +210,36 @@ func (c *capacityPlan) placeOnNewWorkers(g *poolGrowth, batch *batch, n int) int
 func (b *workerBin) placeLeases(stage *stage, n int) int {
 	slotsPerLease := stage.group.slotsPerLease(b.worker)
 	n = min(n, (b.worker.Slots-b.usedSlots)/slotsPerLease)
-	if stage.needs.GPUs > 0 {
-		n = min(n, stage.needs.GPUs.FitsInto(b.worker.GPUs)-int((b.usedGPUs+stage.needs.GPUs-1)/stage.needs.GPUs))
+	if share := stage.needs.GPUs; share > 0 {
+		usedShares := int((b.usedGPUs + share - 1) / share) // rounded up
+		n = min(n, share.FitsInto(b.worker.GPUs)-usedShares)
 	}
 	n = max(n, 0)
+
 	b.usedSlots += n * slotsPerLease
 	b.usedGPUs += needs.Share(n) * stage.needs.GPUs
 	return n
 }
 
-// neededSlotsAndWorkers returns how many slots and workers with the given labels the placement needs. If it needs new workers, the
-// result includes all attached workers, even unused ones. An attached worker is then unused only because it can't
-// do the work, for example because it is cordoned.
+// neededSlotsAndWorkers returns how many slots and workers with the given labels the plan needs. If it needs new
+// workers, the result includes all attached workers, even unused ones. An attached worker is then unused only because
+// it can't do the work, for example because it is cordoned.
 func (c *capacityPlan) neededSlotsAndWorkers(labels map[string]string) (slots, count int) {
-	attached := 0
-	used := 0
-	added := 0
-	for worker, b := range c.binsByWorker {
+	var attached, used, added int
+	for worker, bin := range c.binsByWorker {
 		if needs.Includes(worker.Labels, labels) {
 			attached++
-			used += min(b.usedSlots, 1)
-			slots += b.usedSlots
+			used += min(bin.usedSlots, 1)
+			slots += bin.usedSlots
 		}
 	}
-	for _, g := range c.poolGrowths {
-		if needs.Includes(g.pool.labels, labels) {
-			added += g.newWorkers
-			slots += g.newSlots
+	for _, growth := range c.poolGrowths {
+		if needs.Includes(growth.pool.labels, labels) {
+			added += growth.newWorkers
+			slots += growth.newSlots
 		}
 	}
+
 	if added == 0 {
 		return slots, used
 	}

@@ -8,10 +8,10 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A pool owns its range, so scaling a pool records no fact. The ledger repeats an operator's request in every answer
-// to the pool until a report shows the new range, and a later leader learns the range from the pool's reports. A
-// failover can lose only a request that the pool has not adopted yet, in which case the client is still waiting and
-// sends the request again.
+// A pool owns its range, which is its minimum and maximum size, so scaling a pool records no fact. The ledger repeats
+// an operator's request in every response to the pool until a report shows the new range, and a later leader learns the
+// range from the pool's reports. A failover can lose only a request that the pool has not adopted yet, in which case
+// the client is still waiting and sends the request again.
 
 // handlePoolScaled remembers the range that a pool should adopt.
 func (l *Ledger) handlePoolScaled(e PoolScaled) {
@@ -27,19 +27,22 @@ func (l *Ledger) excessWorkers(p *pool) (names []string) {
 	if p.Requested != nil || len(p.attachedWorkerNames) <= int(p.Max) { // a request may be about to raise the maximum
 		return nil
 	}
+
 	var staying []*workers.Worker
 	for _, name := range p.attachedWorkerNames {
 		if worker := l.fleet.Get(model.WorkerID(name)); worker != nil && !worker.IsDraining {
 			staying = append(staying, worker)
 		}
 	}
-	rank := func(worker *workers.Worker) int {
+
+	usefulness := func(worker *workers.Worker) int {
 		if !worker.IsReady() || worker.IsDiskFull {
 			return -1
 		}
 		return worker.LeaseCount
 	}
-	slices.SortStableFunc(staying, func(a, b *workers.Worker) int { return cmp.Compare(rank(a), rank(b)) })
+	slices.SortStableFunc(staying, func(a, b *workers.Worker) int { return cmp.Compare(usefulness(a), usefulness(b)) })
+
 	for _, worker := range staying[:max(len(staying)-int(p.Max), 0)] {
 		names = append(names, string(worker.ID))
 	}

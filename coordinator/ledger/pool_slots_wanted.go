@@ -9,8 +9,15 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 )
 
-// This file computes how many leases a job wants at once. pool_capacity_plan.go converts that number into a number of
-// workers.
+// This file computes how many leases a job wants at once, which pool_capacity_plan.go converts into a number of
+// workers. Starting a worker is costly, so a stage wants the smallest of these numbers:
+//
+//   - the leases that its remaining work justifies (leasesJustifiedByWork),
+//   - the leases that its rate limits can keep busy (leasesJustifiedByRate),
+//   - its concurrency limit, and
+//   - the batches that exist or could be cut now (countCuttableBatches).
+//
+// However, it always keeps the leases of its long-running batches.
 
 const (
 	// minWorkPerSlot is the minimum amount of work that justifies asking for another slot.
@@ -31,30 +38,31 @@ type stageActivity struct {
 	runningPositions         model.Position // total positions of the running batches
 }
 
-func (l *Ledger) summarizeActivity(stage *stage, at model.Time) (a stageActivity) {
-	last := l.lastStartablePosition(stage)
+// summarizeActivity counts a stage's running and waiting batches.
+func (l *Ledger) summarizeActivity(stage *stage, at model.Time) (activity stageActivity) {
+	lastStartable := l.lastStartablePosition(stage)
 	for _, span := range stage.batches.List {
 		switch batch, lease := span.Value, span.Value.lease; {
-		case batch.awaitsOtherBatches(), lease != nil && lease.isSlotSharer():
-		// Don't count a batch that may not be leased yet.
-		case lease == nil && batch.from > last:
+		case batch.awaitsOtherBatches(), lease != nil && lease.isSlotSharer(): // needs no slot
+		case lease == nil && batch.from > lastStartable: // may not be leased yet
 		case lease == nil || lease.isQueued():
-			a.waitingBatches++
+			activity.waitingBatches++
 		default:
-			a.runningLeases = append(a.runningLeases, lease)
+			activity.runningLeases = append(activity.runningLeases, lease)
 			age := max(lease.runningTime(at)-sharedLinkWaitTime(lease.linkWait.total), 0)
-			a.totalRunningTime += age
-			a.runningPositions = a.runningPositions + batch.to - batch.from
+			activity.totalRunningTime += age
+			activity.runningPositions += batch.to - batch.from
 			if lease.runningTime(at) > minWorkPerSlot {
-				a.longRunningBatches++
+				activity.longRunningBatches++
 			}
 			if age > minWorkPerSlot {
-				a.longRunningExcludingLink++
+				activity.longRunningExcludingLink++
 			}
 		}
 	}
-	a.runningLeases = append(a.runningLeases, stage.executors.leases...)
-	return a
+
+	activity.runningLeases = append(activity.runningLeases, stage.executors.leases...)
+	return activity
 }
 
 // runningTime returns how long a lease has been running.
@@ -69,53 +77,60 @@ type leaseDemand struct {
 	runningLeases []*lease
 }
 
-// leaseDemands returns how many leases each of a job's open stages wants. The argument most limits the total, and older
+// leaseDemands returns how many leases each of a job's open stages wants. The total is limited by maxLeases, and older
 // stages are served first. A stage wants no leases if it waits behind short batches, because it will soon get
 // their slots.
 func (l *Ledger) leaseDemands(job *job, maxLeases int, at model.Time) (demands []leaseDemand) {
-	long := 0
-	given := 0
+	earlierLongBatches := 0
+	assigned := 0
 	for i, stage := range job.openStages {
 		activity := l.summarizeActivity(stage, at)
-		if i > 0 && long+len(activity.runningLeases) == 0 && !stage.readsPipelineQueue() {
+		if i > 0 && earlierLongBatches+len(activity.runningLeases) == 0 && !stage.readsPipelineQueue() {
 			continue
 		}
-		n := activity.longRunningBatches
+
+		wanted := activity.longRunningBatches
 		limit := cmp.Or(stage.concurrencyLimit(), maxLeases)
 		// Stages without a program or function share the job's concurrency limit, so subtract what earlier stages
 		// got.
 		if len(stage.userSteps) == 0 {
-			limit -= given
+			limit -= assigned
 		}
-		if capacity := min(maxLeases-given, limit); capacity > 0 {
-			n = l.stageLeasesWanted(stage, activity, capacity, at)
+		if capacity := min(maxLeases-assigned, limit); capacity > 0 {
+			wanted = l.stageLeasesWanted(stage, activity, capacity, at)
 		}
-		demands = append(demands, leaseDemand{stage, n, activity.runningLeases})
-		given += n
-		long += activity.longRunningBatches
+
+		demands = append(demands, leaseDemand{stage: stage, wantedLeases: wanted, runningLeases: activity.runningLeases})
+		assigned += wanted
+		earlierLongBatches += activity.longRunningBatches
 	}
 	return demands
 }
 
-// stageLeasesWanted returns how many batches of a stage should run at once. The result is limited by the argument most,
+// stageLeasesWanted returns how many batches of a stage should run at once. The result is limited by maxLeases,
 // but is never less than the number of long batches that are already running.
 func (l *Ledger) stageLeasesWanted(stage *stage, activity stageActivity, maxLeases int, at model.Time) int {
 	job := stage.job
+	startsAt := job.SubmittedAt.Add(job.Settings.StartDelay.AsDuration())
 	switch {
-	case job.AwaitsUploads, job.IsPaused, l.livePredecessor(job) != nil, at < job.SubmittedAt.Add(job.Settings.StartDelay.AsDuration()):
+	case job.AwaitsUploads, job.IsPaused, l.livePredecessor(job) != nil, at < startsAt: // no batch may start
 		return len(activity.runningLeases)
 	case stage.role == roleStream:
 		return min(1+l.executorsWanted(stage), maxLeases)
-	case stage.plan == nil || stage.breaker.nextTrialAt > 0 || l.checkDiskFullPause(stage).Kind != placement.OK:
+	// The stage is planning, or is trying whether it can continue, and one lease is enough for either.
+	case stage.plan == nil, stage.breaker.nextTrialAt > 0, l.checkDiskFullPause(stage).Kind != placement.OK:
 		return max(activity.longRunningBatches, 1)
 	}
-	useful := min(l.leasesJustifiedByWork(stage, activity, at), stage.leasesJustifiedByRate(activity), float64(maxLeases))
-	maxLeases = min(max(int(math.Ceil(useful)), 1), cmp.Or(stage.maxUsableSlots(), maxLeases))
-	batches := len(activity.runningLeases) + activity.waitingBatches
-	return max(min(batches+l.countCuttableBatches(stage, maxLeases-batches), maxLeases), activity.longRunningBatches)
+
+	justified := min(l.leasesJustifiedByWork(stage, activity, at), stage.leasesJustifiedByRate(activity), float64(maxLeases))
+	limit := min(max(int(math.Ceil(justified)), 1), cmp.Or(stage.maxUsableSlots(), maxLeases))
+	existing := len(activity.runningLeases) + activity.waitingBatches
+	available := existing + l.countCuttableBatches(stage, limit-existing)
+	return max(min(available, limit), activity.longRunningBatches)
 }
 
-// countCuttableBatches returns how many new batches could be cut and leased now. It stops counting at the given maximum.
+// countCuttableBatches returns how many new batches could be cut and leased now. It stops counting at the given
+// maximum.
 func (l *Ledger) countCuttableBatches(stage *stage, maxCount int) (n int) {
 	request := l.sizingRequestAtSpeed(stage, stage.speed.meanPositionsPerSecond)
 	last := l.lastStartablePosition(stage)
@@ -130,8 +145,8 @@ func (l *Ledger) countCuttableBatches(stage *stage, maxCount int) (n int) {
 	return n
 }
 
-// leasesJustifiedByWork returns how many slots a job's remaining work justifies: that work divided by the time that each
-// slot should work. There is no estimate of the work until a batch of the stage has finished. Until then, one
+// leasesJustifiedByWork returns how many slots a job's remaining work justifies: that work divided by the time that
+// each slot should work. There is no estimate of the work until a batch of the stage has finished. Until then, one
 // long-running batch is taken as evidence that every batch is worth a slot.
 func (l *Ledger) leasesJustifiedByWork(stage *stage, activity stageActivity, at model.Time) float64 {
 	switch {
@@ -145,28 +160,32 @@ func (l *Ledger) leasesJustifiedByWork(stage *stage, activity stageActivity, at 
 	return math.Inf(1)
 }
 
-// remainingSlotSeconds estimates the slot time needed for the rest of a stage and for the later stages. At least one batch
-// of the stage must have finished. The estimate uses processing rates that exclude idle time, so the number of
+// remainingSlotSeconds estimates the slot time needed for the rest of a stage and for the later stages. At least one
+// batch of the stage must have finished. The estimate uses processing rates that exclude idle time, so the number of
 // slots converges in a few steps (V. Kalavri et al., Three steps is all you need, OSDI 2018).
 func (s *stage) remainingSlotSeconds(activity stageActivity) float64 {
 	durable := s.durable
-	perPosition := durable.TotalBatchTime.Seconds() / float64(durable.DoneRanges.PositionCount)
-	perPosition *= 1 - float64(s.totalSharedLinkWait)/float64(max(s.totalWorkTime, 1))
+	donePositions := float64(durable.DoneRanges.PositionCount)
+	secondsPerPosition := durable.TotalBatchTime.Seconds() / donePositions
+	secondsPerPosition *= 1 - float64(s.totalSharedLinkWait)/float64(max(s.totalWorkTime, 1)) // more slots won't speed up a link
 	// Also consider the running batches, because the finished batches may have been the quick ones.
 	if activity.longRunningExcludingLink > 0 {
-		perPosition = max(perPosition, activity.totalRunningTime.Seconds()/float64(activity.runningPositions))
+		secondsPerPosition = max(secondsPerPosition, activity.totalRunningTime.Seconds()/float64(activity.runningPositions))
 	}
-	positionsLeft := s.job.ExpectedPositionCount(s.index) - float64(durable.DoneRanges.PositionCount)
+
+	positionsLeft := s.job.ExpectedPositionCount(s.index) - donePositions
 	if recordsOut := durable.Counters.GetRecordsOut(); s.hasRowLimit() && recordsOut > 0 {
-		return perPosition * min(positionsLeft, float64(durable.DoneRanges.PositionCount)*float64(s.plan.GetPrefixLimit()-recordsOut)/float64(recordsOut))
+		positionsToLimit := donePositions * float64(s.plan.GetPrefixLimit()-recordsOut) / float64(recordsOut)
+		return secondsPerPosition * min(positionsLeft, positionsToLimit)
 	}
+
 	for _, later := range s.job.Stages[s.index+1:] {
 		// Add the later stages only to the oldest stage's estimate, so that each stage is counted once.
 		if s == s.job.oldestStage() && later.DoneRanges.PositionCount == 0 {
 			positionsLeft += float64(durable.PositionCount) * float64(later.ProgressWeight) / float64(max(durable.ProgressWeight, 1))
 		}
 	}
-	return perPosition * positionsLeft
+	return secondsPerPosition * positionsLeft
 }
 
 // targetTimePerSlot returns how long each slot should work on a job. If the job has a FinishBy deadline, this is the
@@ -177,6 +196,7 @@ func (l *Ledger) targetTimePerSlot(stage *stage, at model.Time) time.Duration {
 	if finishBy == 0 {
 		return minWorkPerSlot
 	}
+
 	available := finishBy.Sub(began.Add(l.state.ClockSkew))
 	left := began.Add(available - available/deadlineReserveDivisor).Sub(at)
 	return max(left.Truncate(stage.meanBatchDuration()), minWorkPerSlot)
@@ -192,13 +212,14 @@ func (s *stage) meanBatchDuration() time.Duration {
 // call is waiting.
 func (s *stage) leasesJustifiedByRate(activity stageActivity) float64 {
 	maxLeases := math.Inf(1)
-	for step, r := range s.job.stepRateLimiters {
+	for step, limiter := range s.job.stepRateLimiters {
 		switch permits := s.permittedCallsByStep[uint32(step)]; {
-		case r.interval == 0, !s.hasStep(uint32(step)), s.callPlan() == nil && permits == 0:
-		case len(r.pendingRequests) > 0:
+		case limiter.interval == 0, !s.hasStep(uint32(step)), s.callPlan() == nil && permits == 0: // doesn't apply
+		case len(limiter.pendingRequests) > 0:
 			maxLeases = min(maxLeases, float64(len(activity.runningLeases)))
 		default:
-			maxLeases = min(maxLeases, float64(s.totalWorkTime+activity.totalRunningTime)/float64(max(permits, 1))/float64(r.interval))
+			timePerCall := float64(s.totalWorkTime+activity.totalRunningTime) / float64(max(permits, 1))
+			maxLeases = min(maxLeases, timePerCall/float64(limiter.interval))
 		}
 	}
 	return maxLeases

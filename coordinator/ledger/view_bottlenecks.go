@@ -11,8 +11,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// The ledger measures each stage for package bottleneck, which says why a job is slow. The measurements are
-// not logged, so they begin again after a failover.
+// This file collects the measurements from which package bottleneck diagnoses why a job is slow. While a stage runs,
+// its meter records its finished batches and what it waits for. When the stage ends, saveStageFindings keeps the
+// diagnosis, and slowReasons combines that with the open stages. Nothing is logged, so measuring begins again after a
+// failover.
 
 // initBottleneckMeter begins to measure a stage.
 func (s *stage) initBottleneckMeter() {
@@ -35,6 +37,7 @@ func (l *Ledger) bottleneckWait(stage *stage) bottleneck.WaitReason {
 		}
 		return bottleneck.WaitForSlot
 	case job.queue != nil, job.IsPaused, job.Phase.HasEnded(), stage.role == roleStream:
+		return bottleneck.NotWaiting
 	case l.checkDiskFullPause(stage).Kind != placement.OK:
 		return bottleneck.WaitForDiskSpace
 	case stage.breaker.nextTrialAt > 0:
@@ -59,8 +62,8 @@ func (l *Ledger) hasSpareSlots(stage *stage) bool {
 	return l.fleet.FreeSlots > 0 && (stage.sharesSlots() || stage.group.leaseCapacity > stage.job.leaseCount)
 }
 
-// recordBottleneckWait records the job's current reason for waiting. The waiting time is attributed only to the job's slowest
-// stage.
+// recordBottleneckWait records the job's current reason for waiting. The waiting time is attributed only to the job's
+// slowest stage.
 func (l *Ledger) recordBottleneckWait(job *job) {
 	slowest := l.bottleneckStage(job)
 	running := 0
@@ -78,12 +81,12 @@ func (l *Ledger) bottleneckStage(job *job) *stage {
 	return job.findStage(func(stage *stage) bool { return stage.consumerStage() == nil || l.lastStartablePosition(stage) >= 0 })
 }
 
-// recordAvailableParallelism notes how many batches of a stage could run at once.
+// recordAvailableParallelism records how many batches of a stage could run at once.
 func (l *Ledger) recordAvailableParallelism(stage *stage) {
 	stage.bottleneckMeter.AvailableSlots = min(l.availableParallelism(stage), l.coreLeaseLimit(stage))
 }
 
-// recordShuffleFetch notes between which hosts a successful attempt has waited for the outputs of other workers.
+// recordShuffleFetch records between which hosts a successful attempt has waited for the outputs of other workers.
 func (l *Ledger) recordShuffleFetch(stage *stage, reader *workers.Worker, wait *workpb.LinkWait) {
 	hostOf := func(worker *workers.Worker) string { return cmp.Or(worker.Host, string(worker.ID)) }
 	if shuffleServer := l.fleet.Get(model.WorkerID(wait.GetShuffleServer())); shuffleServer != nil {
@@ -92,24 +95,25 @@ func (l *Ledger) recordShuffleFetch(stage *stage, reader *workers.Worker, wait *
 }
 
 // toBottleneckBatch returns a lease's measurements in the form that package bottleneck uses.
-func (ls *lease) toBottleneckBatch(to model.Position, records int64, took model.Duration) bottleneck.BatchSample {
-	b := bottleneck.BatchSample{
+func (ls *lease) toBottleneckBatch(to model.Position, records int64, workTime model.Duration) bottleneck.BatchSample {
+	sample := bottleneck.BatchSample{
 		Number:   ls.batch.number,
 		Worker:   ls.worker.ID,
 		From:     ls.batch.from,
 		To:       to,
 		Slots:    ls.slots,
 		Records:  records,
-		WorkTime: took,
+		WorkTime: workTime,
 	}
-	b.InputName = cmp.Or(ls.outcome.GetInputName(), ls.historyAttempt.InputName())
-	b.LinkWait = linkWaitTime(ls.linkWait.total)
+	sample.InputName = cmp.Or(ls.outcome.GetInputName(), ls.historyAttempt.InputName())
+	sample.LinkWait = linkWaitTime(ls.linkWait.total)
+
 	for _, call := range ls.outcome.GetNotableCalls() {
-		if call.Time.AsDuration() > took/2 {
-			b.SlowRecord = cmp.Or(call.Name, call.File)
+		if call.Time.AsDuration() > workTime/2 {
+			sample.SlowRecord = cmp.Or(call.Name, call.File)
 		}
 	}
-	return b
+	return sample
 }
 
 // withStageFindings analyses why an open stage is slow, and returns these findings combined with the earlier findings.
@@ -118,50 +122,52 @@ func (l *Ledger) withStageFindings(earlier bottleneck.Findings, stage *stage, at
 	if stage.bottleneckMeter.IsTooBriefToDiagnose(at) {
 		return earlier
 	}
-	moment := bottleneck.LiveStatus{Now: at}
-	moment.MostFrequentError, moment.MostFrequentErrorCount = job.history.MostFrequentFailure()
+
+	status := bottleneck.LiveStatus{Now: at}
+	status.MostFrequentError, status.MostFrequentErrorCount = job.history.MostFrequentFailure()
 	for _, lease := range stage.activeLeases() {
 		if !lease.hasSlot {
 			continue
 		}
-		moment.RunningBatchTime += max(lease.linkWait.reportedAt.Sub(lease.startedAt), 0)
-		moment.RunningLinkWaits.Add(lease.linkWait.total)
+		status.RunningBatchTime += max(lease.linkWait.reportedAt.Sub(lease.startedAt), 0)
+		status.RunningLinkWaits.Add(lease.linkWait.total)
 		if lease.linkWait.total != nil {
-			moment.BatchesDelayedByLinks = append(moment.BatchesDelayedByLinks, lease.toBottleneckBatch(lease.batch.to, 0, 0))
+			status.BatchesDelayedByLinks = append(status.BatchesDelayedByLinks, lease.toBottleneckBatch(lease.batch.to, 0, 0))
 		}
-		if own := at.Sub(lease.startedAt) - lease.estimatedLinkWait(at); own > moment.OldestRunningBatch.WorkTime {
-			moment.OldestRunningBatch = lease.toBottleneckBatch(lease.batch.to, lease.lastProgress.GetRecords(), own)
-			moment.OldestRunningBatch.IsRunning = !job.Phase.HasEnded()
-			moment.OldestRunningBatch.SlowRecord = lease.slowRecord
+		if workTime := at.Sub(lease.startedAt) - lease.estimatedLinkWait(at); workTime > status.OldestRunningBatch.WorkTime {
+			status.OldestRunningBatch = lease.toBottleneckBatch(lease.batch.to, lease.lastProgress.GetRecords(), workTime)
+			status.OldestRunningBatch.IsRunning = !job.Phase.HasEnded()
+			status.OldestRunningBatch.SlowRecord = lease.slowRecord
 		}
 	}
+
 	// Use the stream's status report only while a driver is running. Otherwise the report is out of date.
 	if !job.Phase.HasEnded() && stage.driverLease() != nil {
-		moment.StreamStatus = stage.streamStatus
+		status.StreamStatus = stage.streamStatus
 	}
-	return earlier.WithStage(stage.bottleneckMeter, moment)
+	return earlier.WithStage(stage.bottleneckMeter, status)
 }
 
 // saveStageFindings is called when a stage ends, and saves the reasons why the stage was slow.
 func (l *Ledger) saveStageFindings(stage *stage) {
-	if found := l.withStageFindings(l.bottlenecksByJob[stage.job.ID], stage, l.now); len(found) > 0 {
-		l.bottlenecksByJob[stage.job.ID] = found
+	if findings := l.withStageFindings(l.bottlenecksByJob[stage.job.ID], stage, l.now); len(findings) > 0 {
+		l.bottlenecksByJob[stage.job.ID] = findings
 	}
 }
 
 // slowReasons returns why a job is or was slower than it could be.
 func (l *Ledger) slowReasons(view *placement.JobView, at model.Time) []*pb.SlowReason {
-	found := l.bottlenecksByJob[view.ID]
+	findings := l.bottlenecksByJob[view.ID]
 	elapsed := view.Stats.Elapsed - view.Stats.PausedTime
 	switch job := l.liveJobs[view.ID]; {
-	case job == nil:
+	case job == nil: // an ended job has only its saved findings
 	case job.oldestStage().role == roleStream: // for a stream, only the current state matters, not its history
-		found = l.withStageFindings(nil, job.oldestStage(), at)
+		findings = l.withStageFindings(nil, job.oldestStage(), at)
 		elapsed = 0
 	default:
 		for _, stage := range job.openStages {
-			found = l.withStageFindings(found, stage, at)
+			findings = l.withStageFindings(findings, stage, at)
 		}
 	}
-	return found.TopReasons(elapsed)
+	return findings.TopReasons(elapsed)
 }

@@ -55,14 +55,14 @@ func (d *deadWorkerList) remove(id model.WorkerID) {
 	}
 }
 
-// updateDeadWorkerList lists a worker as dead if it shows both signs of death, unless it has left cleanly. The worker must
-// still have its leases.
+// updateDeadWorkerList lists a dead worker, unless it has left cleanly. It inspects the worker's leases, so it must be
+// called before they are ended.
 func (l *Ledger) updateDeadWorkerList(worker *workers.Worker) {
 	switch {
-	// The news can arrive after the worker's port has closed.
+	// Gossip may report a clean departure only after the worker's port has closed.
 	case worker.GossipState() == pb.GossipState_GOSSIP_STATE_LEFT:
 		l.deadWorkers.remove(worker.ID)
-	case !worker.IsDead(l.now):
+	case !worker.IsDead(l.now): // nothing to list
 	case !worker.HasLeft():
 		l.recordWorkerDeath(worker, worker.LivenessReason(l.now))
 	case slices.ContainsFunc(l.getOrCreateLoad(worker).leases, func(lease *lease) bool { return lease.isStartConfirmed }):
@@ -82,12 +82,21 @@ func (l *Ledger) recordWorkerDeath(worker *workers.Worker, cause string) {
 	if l.deadWorkers.byName[worker.ID] != nil {
 		return
 	}
-	last := &workers.Worker{
-		Hello: worker.Hello, AttachedAt: worker.AttachedAt, LastMessageAt: worker.LastMessageAt, FinishedBatches: worker.FinishedBatches, FailedAttempts: worker.FailedAttempts,
+
+	snapshot := &workers.Worker{
+		Hello:           worker.Hello,
+		AttachedAt:      worker.AttachedAt,
+		LastMessageAt:   worker.LastMessageAt,
+		FinishedBatches: worker.FinishedBatches,
+		FailedAttempts:  worker.FailedAttempts,
 	}
-	last.Processors = nil // the list can be large
+	snapshot.Processors = nil // the list can be large
 	l.deadWorkers.add(placement.WorkerView{
-		Worker: last, State: pb.WorkerState_WORKER_STATE_DEAD, StateReason: cause, Session: worker.SessionState(l.now), DiedAt: l.now,
+		Worker:      snapshot,
+		State:       pb.WorkerState_WORKER_STATE_DEAD,
+		StateReason: cause,
+		Session:     worker.SessionState(l.now),
+		DiedAt:      l.now,
 	})
 }
 
@@ -98,27 +107,33 @@ func (l *Ledger) saveDeadWorkerFailures(worker *workers.Worker) {
 	}
 }
 
-// recordWorkerFailure adds an attempt to its worker's latest failures. The argument reason describes an attempt that has
-// ended without a report.
+// recordWorkerFailure adds an attempt to its worker's latest failures. The argument reason describes an attempt that
+// has ended without a report.
 func (l *Ledger) recordWorkerFailure(lease *lease, cause leaseEndCause, reason string) {
-	o := lease.outcome
+	outcome := lease.outcome
 	class := leaseEndPolicies[cause].failureClass
-	if o != nil && !model.IsSuccess(o.Class) {
-		class = o.Class
+	if outcome != nil && !model.IsSuccess(outcome.Class) {
+		class = outcome.Class
 	}
-	failure := cmp.Or(o.GetEarlyStop().GetFailure(), o.GetFailure())
+	failure := cmp.Or(outcome.GetEarlyStop().GetFailure(), outcome.GetFailure())
 	message := cmp.Or(failure.GetMessage(), reason)
 	if bad := failure.GetBadRecords(); len(bad) > 0 {
 		message = cmp.Or(bad[0].Reason, message)
 	}
+
+	attempt := placement.FailedAttempt{
+		FailedAt: l.now,
+		Job:      lease.batch.stage.job.ID,
+		Class:    class,
+		Message:  strings.Clone(protocol.Clip(message, maxFailureMessageBytes)), // don't retain the full message
+	}
 	load := l.getOrCreateLoad(lease.worker)
-	load.recentFailures = slices.Insert(load.recentFailures[:min(len(load.recentFailures), maxFailuresPerWorker-1)], 0, placement.FailedAttempt{
-		FailedAt: l.now, Job: lease.batch.stage.job.ID, Class: class, Message: strings.Clone(protocol.Clip(message, maxFailureMessageBytes)),
-	})
+	kept := load.recentFailures[:min(len(load.recentFailures), maxFailuresPerWorker-1)]
+	load.recentFailures = slices.Insert(kept, 0, attempt)
 }
 
-// DeadWorkerView returns the last view of a worker, if the worker has died within the last hour. It returns false if a new
-// process of that name is about to attach.
+// DeadWorkerView returns the last view of a worker, if the worker has died within the last hour. It returns false if a
+// new process of that name is about to attach.
 func (l *Ledger) DeadWorkerView(id model.WorkerID, at model.Time) (placement.WorkerView, bool) {
 	dead := l.deadWorkers.byName[id]
 	if dead == nil || max(at, l.now).Sub(dead.DiedAt) >= deadWorkerRetention {
@@ -130,7 +145,8 @@ func (l *Ledger) DeadWorkerView(id model.WorkerID, at model.Time) (placement.Wor
 	return dead.WorkerView, true
 }
 
-// WorkerViewsIncludingDead is like Workers, but shows the dead workers as dead, including the ones that the fleet has forgotten.
+// WorkerViewsIncludingDead is like WorkerViews, but shows the dead workers as dead, including the ones that the fleet
+// has forgotten.
 func (l *Ledger) WorkerViewsIncludingDead(at model.Time) []placement.WorkerView {
 	list := slices.DeleteFunc(l.WorkerViews(at), func(v placement.WorkerView) bool {
 		_, dead := l.DeadWorkerView(v.Worker.ID, at)

@@ -14,6 +14,9 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
+// This file explains to a user why a job's batches are not running. It picks the stage that best represents the job,
+// and applies the same checks to it as granting a lease does, so that the explanation matches the scheduler's decision.
+
 // JobView returns a view of a job as of the given time.
 func (l *Ledger) JobView(id model.JobID, at model.Time) (placement.JobView, bool) {
 	durableJob := l.state.Job(id)
@@ -23,40 +26,47 @@ func (l *Ledger) JobView(id model.JobID, at model.Time) (placement.JobView, bool
 	return l.buildJobView(durableJob, max(at, l.now)), true
 }
 
+// buildJobView combines a job's durable state with, if the job is live, what the scheduler has in memory.
 func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.JobView {
 	view := placement.JobView{Job: durableJob, Stats: placement.ComputeJobStats(durableJob, at), ClockSkew: l.state.ClockSkew}
 	if durableJob.Phase.HasEnded() {
 		view.ExpiresAt = l.jobExpiresAt(durableJob)
 	}
 	view.SlowReasons = l.slowReasons(&view, at)
-	var layout *batching.Layout
-	if job := l.liveJobs[durableJob.ID]; job != nil && job.openStageAt(1) != nil {
+
+	job := l.liveJobs[durableJob.ID]
+	var layout *batching.Layout // of stage 1, the first after planning
+	if job != nil && job.openStageAt(1) != nil {
 		layout = job.openStageAt(1).layout
 	}
 	view.Stats.Items = view.CountItemProgress(layout)
-	if job := l.liveJobs[durableJob.ID]; job != nil {
-		view.Stats.ActiveLeases = int64(job.leaseCount)
-		view.Stats.DiscardedAttempts = job.refusedOutcomes
-		view.Stats.SlotTime.Add(job.unloggedSlotTime)
-		view.LostAttempts = job.cutOffAttempts
-		view.RunningPrograms = l.runningPrograms(job)
-		for _, stage := range job.openStages {
-			l.addRunningBatchesToView(&view, stage, at)
-			l.addFixedCostToView(&view, stage)
-			if view.IneligibleWorkers == nil && len(stage.ineligibilities)+len(stage.executors.ineligibilities) > 0 {
-				view.IneligibleWorkers = l.ineligibleWorkers(&batch{stage: stage, ineligibilities: stage.executors.ineligibilities})
-			}
+	if job == nil {
+		return view
+	}
+
+	view.Stats.ActiveLeases = int64(job.leaseCount)
+	view.Stats.DiscardedAttempts = job.refusedOutcomes
+	view.Stats.SlotTime.Add(job.unloggedSlotTime)
+	view.LostAttempts = job.cutOffAttempts
+	view.RunningPrograms = l.runningPrograms(job)
+
+	for _, stage := range job.openStages {
+		l.addRunningBatchesToView(&view, stage, at)
+		l.addFixedCostToView(&view, stage)
+		if view.IneligibleWorkers == nil && len(stage.ineligibilities)+len(stage.executors.ineligibilities) > 0 {
+			view.IneligibleWorkers = l.ineligibleWorkers(&batch{stage: stage, ineligibilities: stage.executors.ineligibilities})
 		}
-		view.Stats.TimeLeft = l.estimateJobRemainingTime(job, view.Stats.TimeLeft)
-		stage := job.oldestStage()
-		view.Stats.StreamStatus = stage.streamStatus
-		if lease := stage.driverLease(); lease != nil {
-			// Prefer the stage's last status, because a new lease has none at first. After a failure, show only
-			// the new attempt's status.
-			view.Stats.StreamStatusText = lease.lastProgress.GetStatus()
-			if lease.batch.leasesGranted == 1 {
-				view.Stats.StreamStatusText = stage.streamStatusText
-			}
+	}
+	view.Stats.TimeLeft = l.estimateJobRemainingTime(job, view.Stats.TimeLeft)
+
+	stage := job.oldestStage()
+	view.Stats.StreamStatus = stage.streamStatus
+	if lease := stage.driverLease(); lease != nil {
+		// Prefer the stage's last status, because a new lease has none at first. After a failure, show only the new
+		// attempt's status.
+		view.Stats.StreamStatusText = lease.lastProgress.GetStatus()
+		if lease.batch.leasesGranted == 1 {
+			view.Stats.StreamStatusText = stage.streamStatusText
 		}
 	}
 	return view
@@ -72,9 +82,14 @@ func (l *Ledger) WorkerViews(at model.Time) []placement.WorkerView {
 	for _, id := range l.state.CordonedWorkers {
 		if l.fleet.Get(id) == nil {
 			absent := &workers.Worker{Hello: workers.Hello{ID: id}, IsCordoned: true}
-			list = append(list, placement.WorkerView{Worker: absent, State: pb.WorkerState_WORKER_STATE_DISCONNECTED, StateReason: "it is cordoned and not attached"})
+			list = append(list, placement.WorkerView{
+				Worker:      absent,
+				State:       pb.WorkerState_WORKER_STATE_DISCONNECTED,
+				StateReason: "it is cordoned and not attached",
+			})
 		}
 	}
+
 	slices.SortFunc(list, func(a, b placement.WorkerView) int { return cmp.Compare(a.Worker.ID, b.Worker.ID) })
 	return list
 }
@@ -83,7 +98,8 @@ func (l *Ledger) buildWorkerView(worker *workers.Worker, at model.Time) placemen
 	view := placement.NewWorkerView(worker, max(at, l.now))
 	view.ExcludedJobCount = len(l.JobsExcludingHost(worker.Host))
 	if view.ExcludedJobCount > 0 && view.StateReason == "" {
-		view.StateReason = "its host is excluded from " + placement.FormatCount(view.ExcludedJobCount, "job", "jobs") + ", after repeated failures that no other host has reproduced"
+		jobs := placement.FormatCount(view.ExcludedJobCount, "job", "jobs")
+		view.StateReason = "its host is excluded from " + jobs + ", after repeated failures that no other host has reproduced"
 	}
 	return view
 }
@@ -110,56 +126,76 @@ func (l *Ledger) WaitReasons(id model.JobID) (reasons []placement.Reason) {
 	if r := l.checkStageAndQuota(stage); r.Kind != placement.OK {
 		return []placement.Reason{r}
 	}
-	leased := 0
-	failed := 0
-	suspects := 0
-	firstRetryAt := model.Never
-	lastError := ""
-	for _, span := range stage.batches.List {
-		switch batch := span.Value; {
-		case batch.phase == batchLeased:
-			leased++
-		case batch.phase == batchSuspect:
-			suspects++
-		// Don't count this batch as waiting, because it will not be retried.
-		case batch.isRerunForbidden() && stage.job.leaseCount > 0:
-		case batch.retryAt > l.now:
-			failed++
-			if batch.retryAt < firstRetryAt {
-				firstRetryAt = batch.retryAt
-				lastError = batch.lastErr.reason
-			}
-		}
-	}
+
+	// First list the batches that can't be leased yet.
+	counts := l.countBatchesByWait(stage)
 	if n := len(l.awaitedWorkers); n > 0 && stage.withheldUpTo > 0 {
 		reasons = append(reasons, placement.Reason{Kind: placement.AwaitsReconnects, Count: n, TimeLeft: l.graceEndsAt.Sub(l.now)})
 	}
-	if failed > 0 {
-		reasons = append(reasons, placement.Reason{Kind: placement.InRetryBackoff, Detail: lastError, Count: failed, TimeLeft: firstRetryAt.Sub(l.now)})
+	if counts.inBackoff > 0 {
+		reasons = append(reasons, placement.Reason{
+			Kind:     placement.InRetryBackoff,
+			Detail:   counts.nextRetryError,
+			Count:    counts.inBackoff,
+			TimeLeft: counts.nextRetryAt.Sub(l.now),
+		})
 	}
-	if suspects > 0 {
-		reasons = append(reasons, placement.Reason{Kind: placement.AwaitsDiagnosis, Count: suspects})
+	if counts.suspect > 0 {
+		reasons = append(reasons, placement.Reason{Kind: placement.AwaitsDiagnosis, Count: counts.suspect})
 	}
-	if next := l.peekNextBatch(stage); next != nil {
+
+	// Then explain why no worker takes the next batch, or why there is no such batch.
+	switch next := l.peekNextBatch(stage); {
+	case next != nil:
 		reasons = slices.Concat(reasons, l.explainWorkers(next), l.explainPools(next))
-	} else if stage.awaitsSpill {
+	case stage.awaitsSpill:
 		reasons = append(reasons, placement.Reason{Kind: placement.SpillingInput})
-	} else if stage.hasUnleasedWork() && stage.withheldUpTo == 0 && l.mayBeBlockedByReader(stage) {
+	case stage.hasUnleasedWork() && stage.withheldUpTo == 0 && l.mayBeBlockedByReader(stage):
 		reasons = append(reasons, placement.Reason{Kind: placement.AwaitsResultReader})
-	} else if leased > 0 && stage.role != roleStream { // a stream with a lease counts as running, not as waiting
-		reasons = append(reasons, placement.Reason{Kind: placement.AllBatchesLeased, Count: leased + job.leaseCount - stage.leaseCount})
-	} else if len(reasons) == 0 && stage.readsPipelineQueue() && job.leaseCount > 0 { // the stage waits for records from a running batch
+	case counts.leased > 0 && stage.role != roleStream: // a stream with a lease counts as running, not as waiting
+		inOtherStages := job.leaseCount - stage.leaseCount
+		reasons = append(reasons, placement.Reason{Kind: placement.AllBatchesLeased, Count: counts.leased + inOtherStages})
+	case len(reasons) == 0 && stage.readsPipelineQueue() && job.leaseCount > 0: // a producer's batch is still running
 		reasons = append(reasons, placement.Reason{Kind: placement.AllBatchesLeased, Count: job.leaseCount})
 	}
-	if n := stage.index; n > 0 && job.stageAwaitsInputs(n+1) {
+
+	if stage.index > 0 && job.stageAwaitsInputs(stage.index+1) {
 		reasons = append(reasons, placement.Reason{
 			Kind:   placement.AwaitsUpstreamStage,
-			Detail: model.StageLabel(stage.job.Plan, n+1),
+			Detail: model.StageLabel(stage.job.Plan, stage.index+1),
 			Count:  int(stage.durable.DoneRanges.PositionCount),
 			Total:  int(stage.durable.PositionCount),
 		})
 	}
 	return reasons
+}
+
+// batchWaitCounts groups a stage's batches by what they wait for.
+type batchWaitCounts struct {
+	leased, suspect, inBackoff int
+	nextRetryAt                model.Time // when the first backoff ends
+	nextRetryError             string     // the error that caused that backoff
+}
+
+func (l *Ledger) countBatchesByWait(stage *stage) batchWaitCounts {
+	counts := batchWaitCounts{nextRetryAt: model.Never}
+	for _, span := range stage.batches.List {
+		switch batch := span.Value; {
+		case batch.phase == batchLeased:
+			counts.leased++
+		case batch.phase == batchSuspect:
+			counts.suspect++
+		case batch.isRerunForbidden() && stage.job.leaseCount > 0:
+			// Don't count this batch as waiting, because it will not be retried.
+		case batch.retryAt > l.now:
+			counts.inBackoff++
+			if batch.retryAt < counts.nextRetryAt {
+				counts.nextRetryAt = batch.retryAt
+				counts.nextRetryError = batch.lastErr.reason
+			}
+		}
+	}
+	return counts
 }
 
 // mayBeBlockedByReader reports whether a slow reader of the result is the only possible reason why the stage's free
@@ -175,8 +211,10 @@ func (l *Ledger) mayBeBlockedByReader(stage *stage) bool {
 // for a worker. Its second choice is a stage that waits for anything except its own running leases.
 func (l *Ledger) stageToExplain(job *job) *stage {
 	if job.oldestStage().inPipeline() {
-		return cmp.Or(job.firstSchedulableStage(), job.findStage(func(stage *stage) bool { return stage.withheldUpTo > 0 }), l.bottleneckStage(job))
+		isWithheld := func(stage *stage) bool { return stage.withheldUpTo > 0 }
+		return cmp.Or(job.firstSchedulableStage(), job.findStage(isWithheld), l.bottleneckStage(job))
 	}
+
 	waits := func(stage *stage) bool {
 		return stage.hasUnleasedWork() || len(stage.batches.List) > stage.leasedBatchCount()
 	}
@@ -194,8 +232,7 @@ func (j *job) stageAwaitsInputs(index int) bool {
 	return j.openStageAt(index) == nil && !j.Stages[index].IsComplete()
 }
 
-// explainWorkers returns the reasons why no worker takes a batch. It uses the same check (fit) as granting a lease
-// does.
+// explainWorkers returns the reasons why no worker takes a batch, each with the number of workers that it applies to.
 func (l *Ledger) explainWorkers(batch *batch) []placement.Reason {
 	var reasons []placement.Reason
 	attached := 0
@@ -204,28 +241,19 @@ func (l *Ledger) explainWorkers(batch *batch) []placement.Reason {
 			continue
 		}
 		attached++
-		r := l.checkPlacement(batch, worker)
-		if r.Kind == placement.OK && worker.Availability() == workers.QueueOnly {
-			// The batch would fit, but the worker has no free slot, and another batch comes first.
-			r.Kind = placement.NoFreeSlot
-		}
-		if r.Kind == placement.OK {
+		reason := l.explainPlacement(batch, worker)
+		if reason.Kind == placement.OK {
 			continue
 		}
-		// Nothing is preempted to plan a job that could not run afterwards, so say why it couldn't.
-		if lacks := batch.stage.job.firstStepGroup().checkRequirements(worker); batch.stage.plan == nil && lacks.Kind == placement.LacksMemory {
-			r = lacks
-		}
-		if r.Kind == placement.NoFreeSlot && l.isStarvedByDrivers(batch, worker) {
-			r.Kind = placement.SlotsHeldByStreams
-		}
-		i := slices.IndexFunc(reasons, func(x placement.Reason) bool { return x.Kind == r.Kind && x.Detail == r.Detail })
+
+		i := slices.IndexFunc(reasons, func(r placement.Reason) bool { return r.Kind == reason.Kind && r.Detail == reason.Detail })
 		if i < 0 {
 			i = len(reasons)
-			reasons = append(reasons, placement.Reason{Kind: r.Kind, Detail: r.Detail})
+			reasons = append(reasons, placement.Reason{Kind: reason.Kind, Detail: reason.Detail})
 		}
 		reasons[i].Count++
 	}
+
 	if attached == 0 && l.cfg.PlanningWorkerName != "" {
 		return []placement.Reason{{Kind: placement.NoSSHHosts}}
 	}
@@ -238,12 +266,35 @@ func (l *Ledger) explainWorkers(batch *batch) []placement.Reason {
 	return reasons
 }
 
-// ineligibleWorkers returns the workers that lack something for a batch, sorted by name. It omits a detached worker, unless the
-// worker's ineligibility applies to its whole pool.
+// explainPlacement returns the result of checkPlacement, or a more helpful reason if there is one.
+func (l *Ledger) explainPlacement(batch *batch, worker *workers.Worker) placement.Reason {
+	reason := l.checkPlacement(batch, worker)
+	if reason.Kind == placement.OK && worker.Availability() == workers.QueueOnly {
+		// The batch would fit, but the worker has no free slot, and another batch comes first.
+		reason.Kind = placement.NoFreeSlot
+	}
+	if reason.Kind == placement.OK {
+		return reason
+	}
+
+	// Nothing is preempted to plan a job that could not run afterwards, so say why it couldn't.
+	isPlanning := batch.stage.plan == nil
+	if unmet := batch.stage.job.firstStepGroup().checkRequirements(worker); isPlanning && unmet.Kind == placement.LacksMemory {
+		return unmet
+	}
+	if reason.Kind == placement.NoFreeSlot && l.isStarvedByDrivers(batch, worker) {
+		reason.Kind = placement.SlotsHeldByStreams
+	}
+	return reason
+}
+
+// ineligibleWorkers returns the workers that lack something for a batch, sorted by name. It omits a detached worker,
+// unless the worker's ineligibility applies to its whole pool.
 func (l *Ledger) ineligibleWorkers(batch *batch) (list []placement.IneligibleWorker) {
 	for _, entry := range slices.Concat(batch.stage.ineligibilities, batch.ineligibilities) {
 		worker := l.fleet.Get(entry.worker)
-		if matters := entry.pool != nil || worker != nil && worker.IsAttached; matters && entry.reason != "" {
+		isAttached := worker != nil && worker.IsAttached
+		if entry.reason != "" && (isAttached || entry.pool != nil) {
 			list = append(list, placement.IneligibleWorker{Worker: entry.worker, Reason: entry.reason})
 		}
 	}
@@ -265,6 +316,7 @@ func formatIneligibleWorkers(list []placement.IneligibleWorker) string {
 		}
 		names[ineligible.Reason] = append(names[ineligible.Reason], string(ineligible.Worker))
 	}
+
 	parts := make([]string, 0, maxListedInMessage+1)
 	for _, reason := range reasons[:min(len(reasons), maxListedInMessage)] {
 		named := names[reason]

@@ -17,10 +17,11 @@ import (
 const (
 	// maxEndedJobHistories is how many ended jobs keep their histories. A full timeline takes 70 kB.
 	maxEndedJobHistories = 500
-	// If shortTimelineJobThreshold other jobs are live when a job starts, its timeline is limited to shortTimelineColumns columns.
+	// If shortTimelineJobThreshold other jobs are live when a job starts, its timeline is limited to
+	// shortTimelineColumns columns.
 	shortTimelineJobThreshold, shortTimelineColumns = 500, 30
-	// wantedSlotsSampleInterval is the shortest interval at which the timeline samples how many slots a job wants. Sampling is
-	// costly, because it visits all of the job's batches.
+	// wantedSlotsSampleInterval is the shortest interval at which the timeline samples how many slots a job wants.
+	// Sampling is costly, because it visits all of the job's batches.
 	wantedSlotsSampleInterval = time.Second
 )
 
@@ -44,6 +45,7 @@ func (l *Ledger) JobDetail(id model.JobID, at model.Time) *pb.JobDetail {
 		}
 		return job.history.BuildJobDetail(running, l.jobSlotsWanted(job, at), at, l.state.ClockSkew)
 	}
+
 	durableJob := l.state.Job(id)
 	if durableJob == nil {
 		return nil
@@ -72,9 +74,10 @@ func (l *Ledger) startJobHistory(job *job) {
 // archiveJobHistory keeps an ended job's history, and drops the oldest history if there are too many.
 func (l *Ledger) archiveJobHistory(job *job) {
 	if len(l.endedJobHistories) == maxEndedJobHistories {
-		l.endedJobHistories[0], l.endedJobHistories = endedJobHistory{}, l.endedJobHistories[1:]
+		l.endedJobHistories[0] = endedJobHistory{} // lets the history be garbage collected
+		l.endedJobHistories = l.endedJobHistories[1:]
 	}
-	l.endedJobHistories = append(l.endedJobHistories, endedJobHistory{job.ID, job.history})
+	l.endedJobHistories = append(l.endedJobHistories, endedJobHistory{id: job.ID, history: job.history})
 }
 
 func (l *Ledger) dropJobHistory(id model.JobID) {
@@ -115,8 +118,10 @@ func (l *Ledger) recordEndInHistory(lease *lease, cause leaseEndCause, reason st
 		return
 	}
 	l.recordStartInHistory(lease)
+
+	// Choose how the timeline shows the attempt, and add its failure to the job's errors.
 	jobHistory := lease.batch.stage.job.history
-	report := lease.outcome
+	outcome := lease.outcome
 	spanOutcome := pb.SpanOutcome_SPAN_OUTCOME_FAILED
 	switch {
 	case cause == endCrashed:
@@ -130,59 +135,69 @@ func (l *Ledger) recordEndInHistory(lease *lease, cause leaseEndCause, reason st
 	// An executor's results have already gone to its driver, so show it as done however it ends.
 	case lease.isExecutor() && cause != endReported:
 		spanOutcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
-	case cause != endReported || report == nil:
+	case cause != endReported || outcome == nil:
 		spanOutcome = pb.SpanOutcome_SPAN_OUTCOME_DISCARDED
-	case !model.IsSuccess(report.Class) || report.EarlyStop.GetFailure() != nil:
-		jobHistory.RecordFailure(cmp.Or(report.EarlyStop.GetFailure(), report.Failure), "", l.now)
+	case !model.IsSuccess(outcome.Class) || outcome.EarlyStop.GetFailure() != nil:
+		jobHistory.RecordFailure(cmp.Or(outcome.EarlyStop.GetFailure(), outcome.Failure), "", l.now)
 	default:
 		spanOutcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	}
+	hasFailed := spanOutcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED
+	isDone := spanOutcome == pb.SpanOutcome_SPAN_OUTCOME_DONE
+
 	// A batch that has dead-lettered failed invocations is done, but its worker may be at fault.
-	skipped := spanOutcome == pb.SpanOutcome_SPAN_OUTCOME_DONE && lease.kind == model.KindProcess && len(report.GetFailure().GetBadRecords()) > 0
-	if spanOutcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED || skipped {
+	hasSkippedRecords := isDone && lease.kind == model.KindProcess && len(outcome.GetFailure().GetBadRecords()) > 0
+	if hasFailed || hasSkippedRecords {
 		l.recordWorkerFailure(lease, cause, reason)
 	}
-	if report.GetRetriedError() != "" && report.CallRetries > 0 {
-		jobHistory.RecordCallRetries(report, l.now)
+
+	if outcome.GetRetriedError() != "" && outcome.CallRetries > 0 {
+		jobHistory.RecordCallRetries(outcome, l.now)
 	}
 	if lease.kind == model.KindProcess {
-		l.recordReadCountInHistory(lease, report.GetCounters().GetRecordsIn())
+		l.recordReadCountInHistory(lease, outcome.GetCounters().GetRecordsIn())
 	}
-	cutShort := cause == endStopped || cause == endPreempted || cause == endSuperseded && lease.isStartConfirmed && lease.batch.stage.job.Failure != nil
+
+	// Keep an unfinished attempt in the table of items.
+	endedByJobFailure := cause == endSuperseded && lease.isStartConfirmed && lease.batch.stage.job.Failure != nil
 	switch running := lease.toHistoryEntry(); {
 	case !running.IsInItemTable:
-	case cutShort:
+	case cause == endStopped, cause == endPreempted, endedByJobFailure:
 		jobHistory.RecordUnfinishedAttempt(running, nil, "", l.now)
-	// A batch that stopped early is skipped here, because handleEarlyStop records it.
-	case spanOutcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED && report.GetEarlyStop() == nil:
-		jobHistory.RecordUnfinishedAttempt(running, report, reason, l.now)
+	case hasFailed && outcome.GetEarlyStop() == nil: // handleEarlyStop records a batch that stopped early
+		jobHistory.RecordUnfinishedAttempt(running, outcome, reason, l.now)
 	}
 	jobHistory.EndAttempt(&lease.historyAttempt, spanOutcome, l.now)
 }
 
 // recordDoneInHistory records a finished batch in the job's history. If the batch has skipped records and its report
 // lists them all, their positions are marked as bad. If the list is incomplete, the whole batch is marked as bad.
-func (l *Ledger) recordDoneInHistory(stage *stage, worker model.WorkerID, o *workpb.Outcome) {
+func (l *Ledger) recordDoneInHistory(stage *stage, worker model.WorkerID, outcome *workpb.Outcome) {
 	jobHistory := stage.job.history
-	skipped := o.Counters.GetRecordsSkipped()
-	jobHistory.RecordBatchDone(o, worker, l.now)
+	skipped := outcome.Counters.GetRecordsSkipped()
+	jobHistory.RecordBatchDone(outcome, worker, l.now)
 	if skipped == 0 || !stage.readsSource() || stage.role == roleStream {
 		return
 	}
-	r := model.RangeFromProto(o.Range)
-	records := o.Failure.GetBadRecords()
-	splits := stage.layout.FirstAndLastSplit(r.From, r.To)
-	outside := func(b *pb.BadRecord) bool { return b.Offset < splits[0].From || b.Offset >= splits[0].To }
-	if len(splits) > 1 || int64(len(records)) < skipped || slices.ContainsFunc(records, outside) {
-		jobHistory.MarkBadRecords(stage.index, r.From, r.To)
+
+	done := model.RangeFromProto(outcome.Range)
+	badRecords := outcome.Failure.GetBadRecords()
+	splits := stage.layout.FirstAndLastSplit(done.From, done.To)
+	isOutsideSplit := func(record *pb.BadRecord) bool {
+		return record.Offset < splits[0].From || record.Offset >= splits[0].To
+	}
+	if len(splits) > 1 || int64(len(badRecords)) < skipped || slices.ContainsFunc(badRecords, isOutsideSplit) {
+		jobHistory.MarkBadRecords(stage.index, done.From, done.To)
 		return
 	}
-	for _, b := range records {
-		at := r.From + model.Position(b.Offset-splits[0].From)
-		jobHistory.MarkBadRecords(stage.index, at, at+1)
+
+	for _, record := range badRecords {
+		position := done.From + model.Position(record.Offset-splits[0].From)
+		jobHistory.MarkBadRecords(stage.index, position, position+1)
 	}
 }
 
+// sampleWantedSlots adds the slots that a job wants to its timeline, unless the last sample is recent.
 func (l *Ledger) sampleWantedSlots(job *job) {
 	if l.now.Sub(job.wantedSlotsSampledAt) >= wantedSlotsSampleInterval {
 		job.wantedSlotsSampledAt = l.now

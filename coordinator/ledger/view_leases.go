@@ -19,14 +19,15 @@ func (l *Ledger) buildLeaseViews(leases []*lease, limit int, at model.Time) []pl
 	slices.SortFunc(leases, func(a, b *lease) int {
 		return cmp.Or(cmp.Compare(a.grantedAt, b.grantedAt), cmp.Compare(a.fence.LeaseNumber, b.fence.LeaseNumber))
 	})
-	list := make([]placement.LeaseView, min(len(leases), limit))
-	for i := range list {
+
+	views := make([]placement.LeaseView, min(len(leases), limit))
+	for i := range views {
 		lease := leases[i]
 		batch := lease.batch
 		expected := batch.estimatedDuration(lease.worker)
 		// Estimate how much longer the lease will wait for a network link.
-		onLink := max(expected-batch.estimateExcludingLink(lease.worker)-linkWaitTime(lease.linkWait.total), 0)
-		list[i] = placement.LeaseView{
+		linkWaitLeft := max(expected-batch.estimateExcludingLink(lease.worker)-linkWaitTime(lease.linkWait.total), 0)
+		views[i] = placement.LeaseView{
 			Fence:            lease.fence,
 			Worker:           lease.worker.ID,
 			Kind:             batch.kind,
@@ -36,42 +37,47 @@ func (l *Ledger) buildLeaseViews(leases []*lease, limit int, at model.Time) []pl
 			SlowRecord:       lease.slowRecord,
 			Age:              max(at, l.now).Sub(lease.grantedAt),
 			ExpectedDuration: expected,
-			TimeLeft:         l.estimatedRemainingTime(lease) + onLink,
+			TimeLeft:         l.estimatedRemainingTime(lease) + linkWaitLeft,
 			IsQueued:         lease.isQueued(),
 			Progress:         lease.lastProgress,
 		}
 		if batch.kind == model.KindProcess && batch.stage.readsSource() {
-			list[i].FirstAndLastSplit = batch.stage.layout.FirstAndLastSplit(batch.from, batch.to)
+			views[i].FirstAndLastSplit = batch.stage.layout.FirstAndLastSplit(batch.from, batch.to)
 		}
 	}
-	return list
+	return views
 }
 
-// estimateJobRemainingTime estimates a job's remaining time. The argument bySpeed is an estimate from the job's overall speed.
-// The result is that estimate, or the remaining time of the job's slowest lease if that is longer.
+// estimateJobRemainingTime estimates a job's remaining time. The argument bySpeed is an estimate from the job's overall
+// speed. The result is that estimate, or the remaining time of the job's slowest lease if that is longer.
 func (l *Ledger) estimateJobRemainingTime(job *job, bySpeed model.Duration) model.Duration {
-	if bySpeed < 0 {
+	if bySpeed < 0 { // unknown
 		return bySpeed
 	}
+
+	remaining := bySpeed
 	for _, lease := range l.jobLeases(job) {
-		switch fraction := lease.fractionDone(); {
-		case lease.isDuplicate || lease.batch.stage.role == roleStream:
-		case fraction > 0:
-			bySpeed = max(bySpeed, model.Duration(float64(lease.runningTime(l.now))*(1-fraction)/max(fraction, 1-maxShownFractionDone)))
-		default:
-			bySpeed = max(bySpeed, l.estimatedRemainingTime(lease))
+		if lease.isDuplicate || lease.batch.stage.role == roleStream {
+			continue
+		}
+		if fraction := lease.fractionDone(); fraction > 0 {
+			extrapolated := float64(lease.runningTime(l.now)) * (1 - fraction) / max(fraction, 1-maxShownFractionDone)
+			remaining = max(remaining, model.Duration(extrapolated))
+		} else {
+			remaining = max(remaining, l.estimatedRemainingTime(lease))
 		}
 	}
-	return bySpeed
+	return remaining
 }
 
-// FailedBatchLease describes a failed batch of a live job, so that the batch can be replayed. The result is a lease without
-// a fence, or nil if no batch has failed.
+// FailedBatchLease describes a failed batch of a live job, so that the batch can be replayed. The result is a lease
+// without a fence, or nil if no batch has failed.
 func (l *Ledger) FailedBatchLease(id model.JobID) *workpb.Lease {
 	job := l.liveJobs[id]
 	if job == nil {
 		return nil
 	}
+
 	for _, stage := range job.openStages {
 		for _, span := range stage.batches.List {
 			if batch := span.Value; batch.lastErr.attemptNumber > 0 {

@@ -16,7 +16,8 @@ type Metrics struct {
 	Counters
 	// JobsByState counts the known jobs by state.
 	JobsByState map[pb.JobState]int
-	// ReadyBatches counts the batches that are cut and wait for a worker. Leased counts the batches that have a worker.
+	// ReadyBatches counts the batches that are cut and wait for a worker. LeasedBatches counts the batches that have a
+	// worker.
 	ReadyBatches, LeasedBatches int
 	// LongestQueueWait is the longest time that any currently queued job has been waiting for a lease.
 	LongestQueueWait model.Duration
@@ -30,25 +31,25 @@ type Counters struct {
 	FinishedBatches int64
 	// FailedAttemptsByClass counts the failed attempts by class.
 	FailedAttemptsByClass map[model.OutcomeClass]int64
-	// InputRecords and Bytes count the source input of the attempts whose results were accepted.
+	// InputRecords and InputBytes count the source input of the attempts whose results were accepted.
 	InputRecords, InputBytes int64
 	// SlotTime is the total slot time that jobs have spent. A job's slot time is added here when it is written to the
 	// log.
 	SlotTime model.SlotTime
 }
 
-func (t *Counters) countEndedJob(s pb.JobState) {
-	if t.EndedJobsByState == nil {
-		t.EndedJobsByState = map[pb.JobState]int64{}
+func (c *Counters) countEndedJob(jobState pb.JobState) {
+	if c.EndedJobsByState == nil {
+		c.EndedJobsByState = map[pb.JobState]int64{}
 	}
-	t.EndedJobsByState[s]++
+	c.EndedJobsByState[jobState]++
 }
 
-func (t *Counters) countFailedAttempt(c model.OutcomeClass) {
-	if t.FailedAttemptsByClass == nil {
-		t.FailedAttemptsByClass = map[model.OutcomeClass]int64{}
+func (c *Counters) countFailedAttempt(class model.OutcomeClass) {
+	if c.FailedAttemptsByClass == nil {
+		c.FailedAttemptsByClass = map[model.OutcomeClass]int64{}
 	}
-	t.FailedAttemptsByClass[c]++
+	c.FailedAttemptsByClass[class]++
 }
 
 // Metrics returns the metrics as of the given time.
@@ -58,6 +59,7 @@ func (l *Ledger) Metrics(at model.Time) Metrics {
 	metrics.FailedAttemptsByClass = maps.Clone(metrics.FailedAttemptsByClass)
 	// Idle time is not summed over the jobs, because their idle times overlap.
 	metrics.SlotTime.Idle = l.totalIdleSlotTime + max(at.Sub(l.now), 0)*time.Duration(l.fleet.FreeSlots)
+
 	for _, job := range l.state.Jobs {
 		metrics.JobsByState[job.PublicState()]++
 	}
@@ -90,8 +92,14 @@ func (l *Ledger) StreamMetrics(at model.Time) (list []StreamMetrics) {
 		if !job.Settings.IsStream || job.Phase.HasEnded() && !failed {
 			continue
 		}
-		sum := placement.ComputeJobStats(job, at).Counters
-		metrics := StreamMetrics{Job: job.ID, HasFailed: failed, LateRecords: sum.GetCustom()["late"], DeadLetters: sum.GetRecordsSkipped()}
+
+		counters := placement.ComputeJobStats(job, at).Counters
+		metrics := StreamMetrics{
+			Job:         job.ID,
+			HasFailed:   failed,
+			LateRecords: counters.GetCustom()["late"],
+			DeadLetters: counters.GetRecordsSkipped(),
+		}
 		if live := l.liveJobs[job.ID]; live != nil && !failed && !job.IsPaused {
 			metrics.Lag = live.streamLag(at)
 		}
@@ -124,14 +132,15 @@ func (l *Ledger) addFactToCounters(f state.Fact) {
 		counters.SlotTime.Add(model.SlotTimeFromProto(f.SlotTime))
 	case *facts.RangeDone:
 		counters.SlotTime.Add(model.SlotTimeFromProto(f.SlotTime))
-		if f.Kind == model.KindMerge || f.Range.Stage == 0 {
+		if f.Kind == model.KindMerge || f.Range.Stage == 0 { // stage 0 plans the job
 			return
 		}
-		s := l.state.Job(model.JobID(f.Range.Job)).StagePlan(int(f.Range.Stage))
-		if !s.Commits {
+
+		stagePlan := l.state.Job(model.JobID(f.Range.Job)).StagePlan(int(f.Range.Stage))
+		if !stagePlan.Commits {
 			counters.FinishedBatches++
 		}
-		if model.IsScanStage(s) {
+		if model.IsScanStage(stagePlan) {
 			counters.InputRecords += f.Counters.GetRecordsIn()
 			counters.InputBytes += f.Counters.GetBytesIn()
 		}

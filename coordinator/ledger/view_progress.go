@@ -13,27 +13,31 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// The log records only finished batches, so a job with long batches would seem to stand still. This file adds the
+// progress that workers report in their heartbeats to a job's view, and notifies the job's watchers when it changes.
+
 const (
-	// A batch of user code counts as slow once it has run for slowBatchFactor the stage's mean batch time, and for at
-	// least minSlowBatchDuration. If no batch is done yet, the threshold is slowFirstBatchDuration.
+	// A batch of user code counts as slow once it has run for slowBatchFactor times the stage's mean batch time, and
+	// for at least minSlowBatchDuration. If no batch is done yet, the threshold is slowFirstBatchDuration.
 	slowBatchFactor        = 5
 	minSlowBatchDuration   = 10 * time.Second
 	slowFirstBatchDuration = time.Minute
 	// maxListedSlowBatches is the maximum number of slow batches that a job's view lists.
 	maxListedSlowBatches = 3
-	// assumedReadAheadBytes is how many bytes a running batch is assumed to have read but not yet processed. It is not used
-	// for batches that report their number of finished calls.
+	// assumedReadAheadBytes is how many bytes a running batch is assumed to have read but not yet processed. It is not
+	// used for batches that report their number of finished calls.
 	assumedReadAheadBytes = 1 << 20
 	// maxShownFractionDone caps the fraction of a running batch that is shown as done.
 	maxShownFractionDone = 0.99
 )
 
-// addRunningBatchesToView adds the progress of a stage's running batches to the job's view. It also lists the batches that are
-// slow.
+// addRunningBatchesToView adds the progress of a stage's running batches to the job's view. It also lists the batches
+// that are slow.
 func (l *Ledger) addRunningBatchesToView(view *placement.JobView, stage *stage, at model.Time) {
 	if !stage.runsSteps() || stage.role == roleStream {
 		return
 	}
+
 	var positions float64
 	var records int64
 	var slow []*lease
@@ -53,16 +57,18 @@ func (l *Ledger) addRunningBatchesToView(view *placement.JobView, stage *stage, 
 	}
 	view.SlowLeases = l.buildLeaseViews(slow, maxListedSlowBatches, at)
 	view.Stats.AddRunningProgress(view.Job, stage.index, positions)
+
 	switch items := &view.Stats.Items; {
-	// Leave the counts alone. The stage's input is still growing, so only its producer knows the total.
 	case stage.durable.InputStillGrowing:
-	// Count this stage's own records, which differ from the job's input records.
+		// Leave the counts alone, because only the stage's producer knows the total.
 	case stage.plan.Calls != nil && !stage.readsSource():
+		// Count this stage's own records, which differ from the job's input records.
 		*items = placement.ItemProgress{Unit: protocol.UnitRecord, Done: stage.durable.Counters.GetRecordsIn() + records}
 		if stage.durable.PositionCount > 1 && !stage.isPartitioned() {
 			items.Total = int64(stage.durable.PositionCount)
 		}
 	case !stage.readsSource():
+		// The stage's records are not the job's items.
 	case items.Unit != protocol.UnitFile || stage.plan.Calls != nil && view.RecordsAreFiles():
 		items.Done += records
 	}
@@ -72,29 +78,31 @@ func (l *Ledger) addRunningBatchesToView(view *placement.JobView, stage *stage, 
 func (l *Ledger) estimatePositionsProcessed(lease *lease) float64 {
 	batch := lease.batch
 	bytes := lease.lastProgress.GetBytes()
-	width := float64(batch.to - batch.from)
+	positions := float64(batch.to - batch.from)
 	if fraction := lease.fractionDone(); fraction > 0 {
-		return width * fraction
+		return positions * fraction
 	}
+
 	switch calls := batch.stage.plan.Calls; {
 	case calls == nil:
 		bytes -= assumedReadAheadBytes
 	case calls.Positions == 1:
-		return min(float64(lease.lastProgress.GetRecords()), width-1)
+		return min(float64(lease.lastProgress.GetRecords()), positions-1)
 	}
 	if size := l.inputBytes(batch); bytes > 0 && size > 0 {
-		return min(width*float64(bytes)/float64(size), width-1)
+		return min(positions*float64(bytes)/float64(size), positions-1)
 	}
 	return 0
 }
 
 // recordStreamStatus stores a stream's status report, which may be nil. The report covers only the current lease, so
-// recordStreamStatus adds the counts of earlier leases. It also keeps the times of the last checkpoint and of the last output,
-// if the report lacks them.
+// recordStreamStatus adds the counts of earlier leases. It also keeps the times of the last checkpoint and of the last
+// output, if the report lacks them.
 func (l *Ledger) recordStreamStatus(stage *stage, status *pb.StreamStatus) {
 	if status == nil || stage.role != roleStream {
 		return
 	}
+
 	status.LateRecords += stage.durable.Counters.GetCustom()["late"]
 	status.BadRecords += stage.durable.Counters.GetRecordsSkipped()
 	if len(status.Notes) > 0 && !note.Contains(stage.streamStatus.GetNotes(), status.Notes[len(status.Notes)-1]) {
@@ -106,6 +114,7 @@ func (l *Ledger) recordStreamStatus(stage *stage, status *pb.StreamStatus) {
 	if status.Visible == nil {
 		status.Visible = stage.streamStatus.GetVisible()
 	}
+
 	stage.streamStatus = status
 	// Requeue the job, because the stream may now want more or fewer executors.
 	l.requeueJob(stage.job)
@@ -133,9 +142,9 @@ func (ls *lease) isSlow(at model.Time) bool {
 // updateProgressDisplay notifies the watchers of a lease's job if a progress report changes the job's view.
 func (l *Ledger) updateProgressDisplay(lease *lease, p *workpb.Progress) {
 	lease.slowRecord = protocol.Clip(p.GetSlowRecord(), protocol.MaxProgressBytes)
-	moved := !isSameProgress(p, lease.lastProgress) || p.FractionDone != lease.reportedFractionDone
+	hasChanged := !isSameProgress(p, lease.lastProgress) || p.FractionDone != lease.reportedFractionDone
 	lease.reportedFractionDone = p.FractionDone
-	if stage := lease.batch.stage; stage.role != roleStream && (moved || lease.isSlow(l.now)) {
+	if stage := lease.batch.stage; stage.role != roleStream && (hasChanged || lease.isSlow(l.now)) {
 		l.notifyJobChanged(stage.job.ID)
 	}
 }

@@ -22,37 +22,39 @@ func (b *batch) slotsNeeded(worker *workers.Worker) int {
 	return b.stage.group.slotsPerLease(worker)
 }
 
-// hasCapacityAlongside reports whether a worker would have the slots and GPUs for a batch if only some of its leases stayed.
+// hasCapacityAlongside reports whether a worker would have the slots and GPUs for a batch if only some of its leases
+// stayed.
 func (l *Ledger) hasCapacityAlongside(batch *batch, worker *workers.Worker, stays func(*lease) bool) bool {
 	var remaining workerLoad
-	free := worker.Slots
+	freeSlots := worker.Slots
 	onlyDrivers := true
 	for _, lease := range l.loadsByWorker[worker].leases {
 		if stays(lease) {
 			remaining.leases = append(remaining.leases, lease)
-			free -= lease.slots
+			freeSlots -= lease.slots
 			onlyDrivers = onlyDrivers && lease.isDriver()
 		}
 	}
 
 	if share := batch.stage.needs.GPUs; share > 0 {
 		used, shared := remaining.gpuUsage()
-		taken := bits.OnesCount64(uint64(used.Lacking(allGPUs(worker), share)))
-		if shared[batch.stage] == 0 && worker.GPUs-taken < share.Devices() {
+		takenGPUs := bits.OnesCount64(uint64(used.Lacking(allGPUs(worker), share)))
+		if shared[batch.stage] == 0 && worker.GPUs-takenGPUs < share.Devices() {
 			return false
 		}
 	}
+
 	switch {
 	case batch.needsIsolation:
 		return len(remaining.leases) == 0
 	case onlyDrivers: // as in checkFreeSlotsAndGPUs, the batch takes the slots that the streams leave
-		return free >= max(batch.stage.group.slotsForMemory(worker), 1)
+		return freeSlots >= max(batch.stage.group.slotsForMemory(worker), 1)
 	}
-	return !batch.needsWholeWorker() && free >= batch.slotsNeeded(worker)
+	return !batch.needsWholeWorker() && freeSlots >= batch.slotsNeeded(worker)
 }
 
-// checkFreeSlotsAndGPUs checks whether a worker has enough free GPUs and slots for a stage's next lease. It returns what is
-// missing, or placement.OK.
+// checkFreeSlotsAndGPUs checks whether a worker has enough free GPUs and slots for a stage's next lease. It returns
+// what is missing, or placement.OK.
 func (l *Ledger) checkFreeSlotsAndGPUs(stage *stage, worker *workers.Worker) placement.Reason {
 	switch {
 	case stage.needs.GPUs > 0 && l.chooseGPUs(stage, worker) == 0:
@@ -83,21 +85,25 @@ func (l *Ledger) chooseGPUs(stage *stage, worker *workers.Worker) (chosen needs.
 	if share == 0 || share.Devices() > worker.GPUs {
 		return 0
 	}
+
 	load := l.loadsByWorker[worker]
 	used, shared := load.gpuUsage()
 	if gpus := shared[stage]; gpus != 0 {
 		return gpus
 	}
-	var kept needs.Usage
-	for _, p := range load.idleProcesses {
-		if p.stage == stage && p.gpus != 0 && used.Lacking(p.gpus, share) == 0 {
-			return p.gpus
+	var heldByIdle needs.Usage
+	for _, process := range load.idleProcesses {
+		if process.stage == stage && process.gpus != 0 && used.Lacking(process.gpus, share) == 0 {
+			return process.gpus
 		}
-		kept.Add(p.gpus, p.stage.needs.GPUs)
+		heldByIdle.Add(process.gpus, process.stage.needs.GPUs)
 	}
-	order := slices.Collect(allGPUs(worker).All())
-	slices.SortStableFunc(order, func(a, b int) int { return cmp.Or(cmp.Compare(used[a], used[b]), cmp.Compare(kept[a], kept[b])) })
-	for _, i := range order[:share.Devices()] {
+
+	leastUsedFirst := slices.Collect(allGPUs(worker).All())
+	slices.SortStableFunc(leastUsedFirst, func(a, b int) int {
+		return cmp.Or(cmp.Compare(used[a], used[b]), cmp.Compare(heldByIdle[a], heldByIdle[b]))
+	})
+	for _, i := range leastUsedFirst[:share.Devices()] {
 		chosen |= 1 << i
 	}
 	if used.Lacking(chosen, share) != 0 {
@@ -106,6 +112,7 @@ func (l *Ledger) chooseGPUs(stage *stage, worker *workers.Worker) (chosen needs.
 	return chosen
 }
 
+// allGPUs returns the set of a worker's GPUs, which has one bit for each.
 func allGPUs(worker *workers.Worker) needs.Devices { return 1<<worker.GPUs - 1 }
 
 // gpuUsage returns how much of each GPU the worker's leases use. If a stage's leases share a process, their GPUs

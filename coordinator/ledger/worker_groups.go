@@ -13,6 +13,10 @@ import (
 	"github.com/millrace/millrace/internal/contract/needs"
 )
 
+// Comparing every job's requirements with every worker on each grant would not scale, so the ledger compares them once
+// for each distinct set of requirements, and keeps the result as a worker group. A stage acquires its group when it
+// opens and releases it when it ends, and a worker joins all matching groups when it attaches.
+
 // workerGroup is the set of workers that have certain labels, GPUs, memory and processors. Stages with the same
 // requirements share a group, and a worker looks only at the queues of its own groups.
 type workerGroup struct {
@@ -24,7 +28,8 @@ type workerGroup struct {
 	planningWorkerName string // Config.PlanningWorkerName
 	// maxMemoryBytes is the memory limit of the stages' jobs on each worker. It is 0 unless the stages declare memory.
 	maxMemoryBytes int64
-	// isForPlanningWorker is true if the group's only member is the planner. Otherwise the planner is not a member.
+	// isForPlanningWorker is true if the group's only member is the planning worker. Otherwise that worker is not a
+	// member.
 	isForPlanningWorker bool
 	members             []*workers.Worker // in no order
 	jobQueues           []*jobQueue       // the group's non-empty job queues, in no order
@@ -32,11 +37,11 @@ type workerGroup struct {
 	hadMember           bool
 	// hadCPUMember is true once a worker without GPUs has joined.
 	hadCPUMember         bool
-	leaseCapacity        int    // total slots of the ready members
-	capacityFleetVersion uint64 // the cluster's version when the slots were last counted
+	leaseCapacity        int    // how many leases the ready members can run at once
+	capacityFleetVersion uint64 // the fleet's ReadySetVersion when leaseCapacity was computed
 
 	partnersByWorker     map[model.WorkerID]*workers.Worker // see assignPartners
-	partnersFleetVersion uint64                             // the cluster's version when the workers were last paired
+	partnersFleetVersion uint64                             // the fleet's ReadySetVersion when they were paired
 }
 
 // Names of processors that run programs.
@@ -45,8 +50,8 @@ const (
 	anyCommandProcessor    = commandProcessorPrefix + "*"
 )
 
-// hasWrongRole reports whether a worker has the wrong role for the group. When remote hosts help an in-process worker, each group
-// is either only for that worker (the planner) or only for the hosts.
+// hasWrongRole reports whether a worker has the wrong role for the group. When remote hosts help an in-process worker,
+// each group is either only for that worker (the planning worker) or only for the hosts.
 func (g *workerGroup) hasWrongRole(worker *workers.Worker) bool {
 	return g.planningWorkerName != "" && g.isForPlanningWorker != (string(worker.ID) == g.planningWorkerName)
 }
@@ -67,34 +72,49 @@ func (g *workerGroup) checkRequirements(worker *workers.Worker) placement.Reason
 	if g.slotsForMemory(worker) > worker.Slots {
 		return placement.Reason{Kind: placement.LacksMemory, Detail: needs.FormatMemory(g.needs.MemoryBytes)}
 	}
-	for _, want := range g.processors {
-		if !slices.Contains(worker.Processors, want) &&
-			!(strings.HasPrefix(want, commandProcessorPrefix) && slices.Contains(worker.Processors, anyCommandProcessor)) {
-			return placement.Reason{Kind: placement.LacksProcessor, Detail: want}
+	for _, processor := range g.processors {
+		if !hasProcessor(worker, processor) {
+			return placement.Reason{Kind: placement.LacksProcessor, Detail: processor}
 		}
 	}
 	return placement.Reason{}
 }
 
-// acquireGroup returns the group for a stage, and creates it if necessary.
+// hasProcessor reports whether a worker offers a processor, either by name or because it may run any program.
+func hasProcessor(worker *workers.Worker, name string) bool {
+	if slices.Contains(worker.Processors, name) {
+		return true
+	}
+	return strings.HasPrefix(name, commandProcessorPrefix) && slices.Contains(worker.Processors, anyCommandProcessor)
+}
+
+// acquireGroup returns the group for a stage, and creates it if necessary. The caller must call releaseGroup later.
 func (l *Ledger) acquireGroup(stage *stage) *workerGroup {
 	labels := needs.Union(stage.needs.Labels, stage.job.Settings.RequiredLabels)
 	processors := stage.job.Settings.PlanningProcessors
 	if stage.plan != nil {
 		processors = stage.plan.Requires
 	}
-	plans := l.cfg.PlanningWorkerName != "" && stage.plansOrCommits()
+	isForPlanningWorker := l.cfg.PlanningWorkerName != "" && stage.plansOrCommits()
 	var maxMemoryBytes int64
 	if stage.needs.MemoryBytes > 0 {
 		maxMemoryBytes = needs.UsableMemory(math.MaxInt64, stage.job.Settings.Limits)
 	}
-	key := fmt.Sprintf("%q%q%d %d %t %d %d", labels, processors, stage.needs.CPUs, stage.needs.GPUs, plans, stage.needs.MemoryBytes, maxMemoryBytes)
+
+	key := fmt.Sprintf("%q%q%d %d %t %d %d",
+		labels, processors, stage.needs.CPUs, stage.needs.GPUs, isForPlanningWorker, stage.needs.MemoryBytes, maxMemoryBytes)
 	g := l.groupsByKey[key]
 	if g == nil {
-		g = &workerGroup{key: key, labels: labels, labelKeys: slices.Sorted(maps.Keys(labels)), processors: processors, needs: stage.needs}
-		g.planningWorkerName = l.cfg.PlanningWorkerName
-		g.isForPlanningWorker = plans
-		g.maxMemoryBytes = maxMemoryBytes
+		g = &workerGroup{
+			key:                 key,
+			labels:              labels,
+			labelKeys:           slices.Sorted(maps.Keys(labels)),
+			processors:          processors,
+			needs:               stage.needs,
+			planningWorkerName:  l.cfg.PlanningWorkerName,
+			maxMemoryBytes:      maxMemoryBytes,
+			isForPlanningWorker: isForPlanningWorker,
+		}
 		l.groupsByKey[key] = g
 		for worker, load := range l.loadsByWorker {
 			g.admitIfEligible(worker, load)
@@ -122,8 +142,8 @@ func (l *Ledger) releaseGroup(g *workerGroup) {
 	}
 }
 
-// admitIfEligible adds the worker to the group if it meets the group's requirements. A worker can't be admitted until it has
-// attached to this leader, because its labels are unknown until then.
+// admitIfEligible adds the worker to the group if it meets the group's requirements. A worker can't be admitted until
+// it has attached to this leader, because its labels are unknown until then.
 func (g *workerGroup) admitIfEligible(worker *workers.Worker, load *workerLoad) {
 	if worker.Session != 0 && g.checkRequirements(worker).Kind == placement.OK {
 		g.members = append(g.members, worker)
@@ -141,6 +161,7 @@ func (l *Ledger) joinGroups(worker *workers.Worker) {
 	}
 }
 
+// leaveGroups removes a worker from its groups, and forgets its idle processes and its reservations for drivers.
 func (l *Ledger) leaveGroups(worker *workers.Worker) {
 	load := l.getOrCreateLoad(worker)
 	for _, g := range load.groups {
@@ -151,11 +172,13 @@ func (l *Ledger) leaveGroups(worker *workers.Worker) {
 	load.driverReservations = nil
 }
 
-// availableParallelism counts the batches of a stage that could run at once. The result is at least 1.
+// availableParallelism counts the batches of a stage that could run at once. The result is at least 1. It caches the
+// group's capacity until the set of ready workers changes.
 func (l *Ledger) availableParallelism(stage *stage) int {
 	if stage.sharesSlots() {
 		return stage.concurrencyLimit()
 	}
+
 	g := stage.group
 	if g.capacityFleetVersion != l.fleet.ReadySetVersion {
 		g.leaseCapacity = 0
@@ -166,13 +189,15 @@ func (l *Ledger) availableParallelism(stage *stage) int {
 			}
 		}
 	}
+
 	slots := g.leaseCapacity
 	for i := range stage.ineligibilities {
-		x := &stage.ineligibilities[i]
-		if worker := l.fleet.Get(x.worker); worker != nil && worker.IsReady() && x.appliesTo(worker, l.now) {
+		entry := &stage.ineligibilities[i]
+		if worker := l.fleet.Get(entry.worker); worker != nil && worker.IsReady() && entry.appliesTo(worker, l.now) {
 			slots -= g.maxConcurrentLeases(worker)
 		}
 	}
+
 	if limit := stage.concurrencyLimit(); limit > 0 {
 		slots = min(slots, limit)
 	}

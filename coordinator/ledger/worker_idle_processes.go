@@ -33,23 +33,32 @@ func (l *Ledger) recordIdleProcess(lease *lease, loading time.Duration) {
 	if lease == nil || lease.batch.stage.needs.Warm == 0 || lease.isSlotSharer() {
 		return
 	}
-	lease.batch.stage.pipeline.maxLoadingTime = max(lease.batch.stage.pipeline.maxLoadingTime, loading)
+
+	stage := lease.batch.stage
+	stage.pipeline.maxLoadingTime = max(stage.pipeline.maxLoadingTime, loading)
 	if lease.timeSliceEndsAt == 0 {
-		lease.timeSliceEndsAt = l.now.Add(timeSliceLoadFactor * min(max(loading, minProcessTimeSlice/timeSliceLoadFactor), maxProcessTimeSlice/timeSliceLoadFactor))
+		boundedLoading := min(max(loading, minProcessTimeSlice/timeSliceLoadFactor), maxProcessTimeSlice/timeSliceLoadFactor)
+		lease.timeSliceEndsAt = l.now.Add(timeSliceLoadFactor * boundedLoading)
 	}
+
+	// Remember at most one process for each slot, and forget the oldest.
 	load := l.loadsByWorker[lease.worker]
-	load.idleProcesses = append(load.idleProcesses, idleProcess{lease.batch.stage, lease.gpus, lease.timeSliceEndsAt})
-	load.idleProcesses = slices.Delete(load.idleProcesses, 0, max(len(load.idleProcesses)-lease.worker.Slots, 0))
+	load.idleProcesses = append(load.idleProcesses, idleProcess{stage: stage, gpus: lease.gpus, timeSliceEndsAt: lease.timeSliceEndsAt})
+	excess := max(len(load.idleProcesses)-lease.worker.Slots, 0)
+	load.idleProcesses = slices.Delete(load.idleProcesses, 0, excess)
 }
 
 // reuseIdleProcess assigns an idle process to a new lease, if the lease's worker has such a process for the same stage.
+// Otherwise the lease's new process may evict those whose time slices have ended.
 func (l *Ledger) reuseIdleProcess(lease *lease) {
 	if lease.isSlotSharer() {
 		return
 	}
+
 	stage := lease.batch.stage
 	load := l.loadsByWorker[lease.worker]
-	if i := slices.IndexFunc(load.idleProcesses, func(p idleProcess) bool { return p.stage == stage && p.gpus == lease.gpus }); i >= 0 {
+	isReusable := func(p idleProcess) bool { return p.stage == stage && p.gpus == lease.gpus }
+	if i := slices.IndexFunc(load.idleProcesses, isReusable); i >= 0 {
 		lease.timeSliceEndsAt = load.idleProcesses[i].timeSliceEndsAt
 		load.idleProcesses = slices.Delete(load.idleProcesses, i, i+1)
 	} else if stage.mayEvictIdleProcesses() {
@@ -64,7 +73,7 @@ func (l *Ledger) endStageProcesses(stage *stage) {
 	}
 	// If the whole job has ended, no order is needed, because AnnounceJobEnded stops the processes too.
 	if !stage.job.Phase.HasEnded() {
-		l.emit(AnnounceStageEnded{stage.job.ID, stage.index})
+		l.emit(AnnounceStageEnded{Job: stage.job.ID, Stage: stage.index})
 	}
 	for _, worker := range stage.group.members {
 		load := l.loadsByWorker[worker]
@@ -77,21 +86,24 @@ func (s *stage) mayEvictIdleProcesses() bool {
 	return s.needs.Warm > 0 || s.needs.GPUs > 0 || s.needs.MemoryBytes > 0
 }
 
-// offerToWarmStageFirst is like choose, but first serves a stage whose idle process on the worker is still within its time
-// slice.
+// offerToWarmStageFirst is like offerToStage, but first serves a stage whose idle process on the worker is still within
+// its time slice.
 func (l *Ledger) offerToWarmStageFirst(stage *stage, worker *workers.Worker) (batch *batch, needsFreeSlot bool) {
 	if !stage.mayEvictIdleProcesses() || stage.role == roleStream {
 		return l.offerToStage(stage, worker)
 	}
+
 	load := l.loadsByWorker[worker]
-	other := func(lease *lease) bool { return lease.batch.stage != stage && lease.batch.stage.needs.Warm > 0 }
-	if worker.Availability() == workers.QueueOnly && slices.ContainsFunc(load.leases, other) {
+	isOfOtherWarmStage := func(lease *lease) bool { return lease.batch.stage != stage && lease.batch.stage.needs.Warm > 0 }
+	if worker.Availability() == workers.QueueOnly && slices.ContainsFunc(load.leases, isOfOtherWarmStage) {
 		// Don't queue a lease at the worker, because it would take whichever slot becomes free.
 		return nil, true
 	}
+
 	for _, p := range load.idleProcesses {
-		displaced := p.stage.job != stage.job || p.stage == stage // stages of the same job don't displace each other
-		if displaced && l.now < p.timeSliceEndsAt && p.stage.job.Settings.Priority >= stage.job.Settings.Priority {
+		isSiblingStage := p.stage.job == stage.job && p.stage != stage // stages of the same job don't displace each other
+		isProtected := l.now < p.timeSliceEndsAt && p.stage.job.Settings.Priority >= stage.job.Settings.Priority
+		if isProtected && !isSiblingStage {
 			if next, _ := l.offerToStage(p.stage, worker); next != nil {
 				return next, false
 			}

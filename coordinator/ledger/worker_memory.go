@@ -27,8 +27,8 @@ func (g *workerGroup) slotsPerLease(worker *workers.Worker) int {
 	return max(g.needs.Slots(worker.Slots), g.slotsForMemory(worker))
 }
 
-// estimateSlotsPerLease is like slotsPerLease, for a lease whose worker is not chosen yet. It assumes the member on which
-// the memory takes the fewest slots.
+// estimateSlotsPerLease is like slotsPerLease, for a lease whose worker is not chosen yet. It assumes the member on
+// which the memory takes the fewest slots.
 func (g *workerGroup) estimateSlotsPerLease() int {
 	slots := max(g.needs.CPUs, 1)
 	if g.needs.MemoryBytes == 0 || len(g.members) == 0 {
@@ -43,13 +43,18 @@ func (g *workerGroup) estimateSlotsPerLease() int {
 func (l *Ledger) checkMemorySlots(batch *batch, worker *workers.Worker) placement.Reason {
 	stage := batch.stage
 	slots := stage.group.slotsForMemory(worker)
-	switch user := stage.job.user; {
-	case slots <= 1:
-	case batch.needsIsolation: // it evicts the streams, and takes all slots regardless of the quota
+	// A batch that runs in isolation evicts the streams, and takes all slots regardless of the quota.
+	if slots <= 1 || batch.needsIsolation {
+		return placement.Reason{}
+	}
+
 	// A job without leases may exceed the quota, or the user's other jobs would take each slot as it became free.
-	case stage.job.leaseCount > 0 && user.slotQuota > 0 && user.leasedSlots+slots > user.slotQuota:
+	user := stage.job.user
+	exceedsQuota := user.slotQuota > 0 && user.leasedSlots+slots > user.slotQuota
+	if exceedsQuota && stage.job.leaseCount > 0 {
 		return placement.Reason{Kind: placement.MemoryOverQuota}
-	case slots > l.nonDriverSlots(worker):
+	}
+	if slots > l.nonDriverSlots(worker) {
 		return placement.Reason{Kind: placement.StreamsHoldMemory}
 	}
 	return placement.Reason{}

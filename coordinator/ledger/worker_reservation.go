@@ -11,8 +11,9 @@ import (
 
 // A large batch needs several slots, GPUs or a whole worker. It would starve if smaller batches took each slot as it
 // became free, so it reserves a worker, which bars smaller batches of the same or a lower priority. A job has at most
-// one reservation, and so has a worker. If another worker has room first, the batch runs there instead. Unless the batch
-// needs a whole worker, its job reserves only while it has no lease. After a preemption, a reservation bars every priority.
+// one reservation, and so has a worker. If another worker has room first, the batch runs there instead. Unless the
+// batch needs a whole worker, its job reserves only while it has no lease. After a preemption, a reservation bars every
+// priority.
 //
 // A reservation is stalled while leases that have run for PreemptAfter leave no room for its batch. Because these may
 // run for hours, other jobs may then use the free slots. The jobs of the long leases stay barred, or one job with
@@ -23,11 +24,11 @@ type workerReservation struct {
 	batch      *batch // may be a placeholder for its stage's next batch
 	worker     *workers.Worker
 	reservedAt model.Time
-	// moveBackoff is how long the reservation stays before it may move to another worker. A move gives up the slots that
-	// have become free, so the backoff doubles each time, until it outlasts the leases in the way.
+	// moveBackoff is how long the reservation stays before it may move to another worker. A move gives up the slots
+	// that have become free, so the backoff doubles each time, until it outlasts the leases in the way.
 	moveBackoff time.Duration
-	// isStalled is the state when the worker was last offered leases. stalledBy lists every job that has ever stalled the
-	// reservation, or two jobs could take turns forever.
+	// isStalled is the state when the worker was last offered leases. stalledBy lists every job that has ever stalled
+	// the reservation, or two jobs could take turns forever.
 	isStalled bool
 	stalledBy []*job
 	// hasPreempted means that leases were preempted for the batch, so that nothing else may take their slots.
@@ -47,7 +48,8 @@ func (r *workerReservation) outranks(current *workerReservation) bool {
 	return r.priority() > current.priority()
 }
 
-// nextBatchToReserveFor returns a stage's next batch if it lacks only GPUs or further slots to run on a worker, or else nil.
+// nextBatchToReserveFor returns a stage's next batch if it lacks only GPUs or further slots to run on a worker, or else
+// nil.
 func (l *Ledger) nextBatchToReserveFor(stage *stage, worker *workers.Worker) *batch {
 	batch := l.peekNextBatch(stage)
 	if batch == nil || batch.slotsNeeded(worker) == 1 && stage.needs.GPUs == 0 {
@@ -59,7 +61,8 @@ func (l *Ledger) nextBatchToReserveFor(stage *stage, worker *workers.Worker) *ba
 	return batch
 }
 
-// tryReserveWorker reserves a worker that has no room for a batch, unless the job or the worker has a better reservation.
+// tryReserveWorker reserves a worker that has no room for a batch, unless the job or the worker has a better
+// reservation.
 func (l *Ledger) tryReserveWorker(batch *batch, worker *workers.Worker) {
 	r := &workerReservation{batch: batch, worker: worker, reservedAt: l.now, moveBackoff: l.cfg.PreemptAfter}
 	if old := batch.stage.job.reservation; old != nil && old.worker.IsReady() {
@@ -72,7 +75,9 @@ func (l *Ledger) tryReserveWorker(batch *batch, worker *workers.Worker) {
 	}
 
 	l.updateReservationStall(r)
-	if current := l.loadsByWorker[worker].reservation; (current == nil || r.outranks(current)) && l.isReservationNeeded(r) {
+	current := l.loadsByWorker[worker].reservation
+	mayReserve := current == nil || r.outranks(current)
+	if mayReserve && l.isReservationNeeded(r) {
 		l.setReservation(r)
 	}
 }
@@ -111,6 +116,7 @@ func (l *Ledger) isReservationNeeded(r *workerReservation) bool {
 	if !isOffered || !r.worker.IsReady() || job.queue.group.checkRequirements(r.worker).Kind != placement.OK {
 		return false
 	}
+
 	if isPlaceholder := batch.phase == batchUndecided; isPlaceholder {
 		batch = l.peekNextBatch(batch.stage)
 	} else if batch.phase != batchReady || !l.inLeasableRange(batch) {
@@ -140,8 +146,8 @@ func (l *Ledger) updateReservationStall(r *workerReservation) {
 	}
 }
 
-// jobsBlockingBatch returns the jobs whose leases have run on a worker since the given time, or nil if these leases leave
-// room for the batch. A stream's driver always counts, because each of its leases inherits the slot of the last.
+// jobsBlockingBatch returns the jobs whose leases have run on a worker since the given time, or nil if these leases
+// leave room for the batch. A stream's driver always counts, because each of its leases inherits the slot of the last.
 func (l *Ledger) jobsBlockingBatch(batch *batch, worker *workers.Worker, since model.Time) (jobs []*job) {
 	stays := func(lease *lease) bool {
 		if batch.needsIsolation && lease.batch.stage.isUnbounded() {
@@ -152,6 +158,7 @@ func (l *Ledger) jobsBlockingBatch(batch *batch, worker *workers.Worker, since m
 	if l.hasCapacityAlongside(batch, worker, stays) {
 		return nil
 	}
+
 	for _, lease := range l.loadsByWorker[worker].leases {
 		if stays(lease) {
 			jobs = append(jobs, lease.batch.stage.job)
@@ -160,7 +167,8 @@ func (l *Ledger) jobsBlockingBatch(batch *batch, worker *workers.Worker, since m
 	return jobs
 }
 
-// isUsableBy reports whether a batch may use the reservation: it is the waiting batch, or a similar one of the same stage.
+// isUsableBy reports whether a batch may use the reservation: it is the waiting batch, or a similar one of the same
+// stage.
 func (r *workerReservation) isUsableBy(batch *batch) bool {
 	return batch.stage == r.batch.stage && (batch.needsWholeWorker() || !r.batch.needsWholeWorker())
 }
@@ -171,6 +179,7 @@ func (l *Ledger) isReservedForOtherBatch(worker *workers.Worker, batch *batch) b
 	if load == nil || load.reservation == nil || load.reservation.isUsableBy(batch) {
 		return false
 	}
+
 	r := load.reservation
 	job := batch.stage.job
 	switch {
@@ -184,6 +193,7 @@ func (l *Ledger) isReservedForOtherBatch(worker *workers.Worker, batch *batch) b
 	case r.batch.needsWholeWorker():
 		return job.Settings.Priority < r.priority() || l.now >= load.wholeWorkerCooldownEndsAt
 	}
+
 	// Keep no slots free while the waiting batch still lacks its GPUs.
 	lacksGPUs := r.batch.stage.needs.GPUs > 0 && l.chooseGPUs(r.batch.stage, worker) == 0
 	return !lacksGPUs || batch.stage.needs.GPUs > 0

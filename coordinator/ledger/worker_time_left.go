@@ -13,18 +13,18 @@ import (
 // started ("fresh") worker, which has the most time left, also tries batches that only might finish.
 
 const (
-	// A batch is expected to finish if the worker's time left is at least durationSafetyFactor times the batch's estimate,
-	// plus allocationEndMargin.
+	// A batch is expected to finish if the worker's time left is at least durationSafetyFactor times the batch's
+	// estimate, plus allocationEndMargin.
 	durationSafetyFactor = 1.25
 	allocationEndMargin  = time.Second
 	// freshLifetimeDivisor defines a fresh worker: a worker is fresh during the first tenth of its lifetime.
 	freshLifetimeDivisor = 10
-	// minDurationIncreaseDivisor raises the lower bound on a batch's duration by a twentieth, each time that the batch is cut
-	// off by the end of its worker.
+	// minDurationIncreaseDivisor raises the lower bound on a batch's duration by a twentieth, each time that the batch
+	// is cut off by the end of its worker.
 	minDurationIncreaseDivisor = 20
 )
 
-// checkWorkerTimeLeft returns placement.AllocationEndsTooSoon if the worker's allocation ends too soon for the batch, and placement.OK otherwise.
+// checkWorkerTimeLeft returns placement.OK unless the worker's allocation ends too soon for the batch.
 func (l *Ledger) checkWorkerTimeLeft(batch *batch, worker *workers.Worker) placement.Reason {
 	if worker.AllocationEndsAt == 0 {
 		return placement.Reason{}
@@ -38,38 +38,41 @@ func (l *Ledger) checkWorkerTimeLeft(batch *batch, worker *workers.Worker) place
 	return placement.Reason{Kind: placement.AllocationEndsTooSoon, TimeLeft: batch.durationLowerBound(worker)}
 }
 
-// isExpectedToFinishInTime reports whether n batches like this one, run one after another, are expected to finish before the worker's
-// allocation ends.
+// isExpectedToFinishInTime reports whether n batches like this one, run one after another, are expected to finish
+// before the worker's allocation ends.
 func (l *Ledger) isExpectedToFinishInTime(batch *batch, worker *workers.Worker, n int) bool {
 	if worker.AllocationEndsAt == 0 {
 		return true
 	}
+
 	duration := max(batch.uncappedEstimatedDuration(worker), batch.durationLowerBound(worker))
 	// Assume at least the mean batch time, because a program's running time may not depend on the size of its
 	// file.
 	if batch.stage.plan.GetCut().GetWholeFiles() {
 		duration = max(duration, batch.stage.meanBatchDuration())
 	}
-	return float64(n)*durationSafetyFactor*float64(duration) < float64(worker.AllocationEndsAt.Sub(l.now)-allocationEndMargin)
+
+	available := worker.AllocationEndsAt.Sub(l.now) - allocationEndMargin
+	return float64(n)*durationSafetyFactor*float64(duration) < float64(available)
 }
 
-// mayFinishOnFreshWorker reports whether a batch is worth trying on a worker despite a high estimate. The worker must be
-// fresh, and the batch must not be known to take too long for it.
+// mayFinishOnFreshWorker reports whether a batch is worth trying on a worker despite a high estimate. The worker must
+// be fresh, and the batch must not be known to take too long for it.
 func (l *Ledger) mayFinishOnFreshWorker(batch *batch, worker *workers.Worker) bool {
 	left := worker.AllocationEndsAt.Sub(l.now)
 	fresh := worker.AllocationLifetime > 0 && left >= worker.AllocationLifetime-worker.AllocationLifetime/freshLifetimeDivisor
 	return fresh && batch.durationLowerBound(worker) < left
 }
 
-// uncappedEstimatedDuration returns a batch's expected duration on a worker. Unlike estimate, it is not capped at an hour. It
-// returns 0 for a stream, which can stop at any time.
+// uncappedEstimatedDuration returns a batch's expected duration on a worker. Unlike estimatedDuration, it is not capped
+// at an hour. It returns 0 for a stream, which can stop at any time.
 func (b *batch) uncappedEstimatedDuration(worker *workers.Worker) time.Duration {
-	const year = 365 * 24 * 3600
+	const maxSeconds = 365 * 24 * 3600 // a year; avoids an overflow
 	speed := b.stage.speed.forWorkerWithLink(worker)
 	if speed == 0 || b.kind != model.KindProcess || b.stage.role == roleStream {
 		return 0
 	}
-	return time.Duration(min(float64(b.to-b.from)/speed, year) * 1e9)
+	return time.Duration(min(float64(b.to-b.from)/speed, maxSeconds) * float64(time.Second))
 }
 
 // durationLowerBound returns a lower bound on a batch's duration, based on earlier attempts.
@@ -80,25 +83,29 @@ func (b *batch) durationLowerBound(worker *workers.Worker) time.Duration {
 	return max(b.knownMinDuration, min(b.uncappedEstimatedDuration(worker), b.stage.meanBatchDuration()))
 }
 
-// recordCutOffAttempt records an attempt that was lost because its worker left.
+// recordCutOffAttempt records an attempt that was lost because its worker left, and raises the lower bound on its
+// batch's duration to the time that the attempt had run.
 func (l *Ledger) recordCutOffAttempt(lease *lease, cause leaseEndCause) {
 	batch := lease.batch
 	stage := lease.batch.stage
 	worker := lease.worker
-	leaves := worker.IsDraining || worker.AllocationEndsAt > 0 && l.now >= worker.AllocationEndsAt
-	interrupted := cause == endStopped || cause == endLost || cause == endExpired
-	if !leaves || !interrupted || stage.role == roleStream {
+	isLeaving := worker.IsDraining || worker.AllocationEndsAt > 0 && l.now >= worker.AllocationEndsAt
+	wasInterrupted := cause == endStopped || cause == endLost || cause == endExpired
+	if !isLeaving || !wasInterrupted || stage.role == roleStream {
 		return
 	}
-	ran := max(lease.runningTime(worker.LastMessageAt), 0)
-	// Count the wasted time only for this ending. The other endings are failures, whose time is counted elsewhere.
+
+	runTime := max(lease.runningTime(worker.LastMessageAt), 0)
+	// Count the wasted time only for this cause. The other causes are failures, whose time is counted elsewhere.
 	if cause == endStopped {
-		stage.job.unloggedSlotTime.Retried += lease.slotTime(ran)
+		stage.job.unloggedSlotTime.Retried += lease.slotTime(runTime)
 	}
-	stage.job.cutOffAttempts = placement.LostAttempts{Count: stage.job.cutOffAttempts.Count + 1, LongestRunTime: max(stage.job.cutOffAttempts.LongestRunTime, ran)}
-	batch.knownMinDuration = max(batch.knownMinDuration, ran)
+	lost := stage.job.cutOffAttempts
+	stage.job.cutOffAttempts = placement.LostAttempts{Count: lost.Count + 1, LongestRunTime: max(lost.LongestRunTime, runTime)}
+
+	batch.knownMinDuration = max(batch.knownMinDuration, runTime)
 	if worker.AllocationEndsAt > 0 {
-		batch.knownMinDuration += ran / minDurationIncreaseDivisor
+		batch.knownMinDuration += runTime / minDurationIncreaseDivisor
 	}
 	stage.knownMinBatchDuration = max(stage.knownMinBatchDuration, batch.knownMinDuration)
 }

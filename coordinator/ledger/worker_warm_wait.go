@@ -10,11 +10,12 @@ import (
 
 // A stage of a pipeline often runs out of records and gives up its slots. If its next batch went to any free slot,
 // every worker would end up loading the stage's model. So a stage with a concurrency limit waits briefly for a
-// slot on the workers that already run its processes (delay scheduling: M. Zaharia et al., EuroSys 2010).
+// slot on the workers that already run its processes (delay scheduling: M. Zaharia et al., EuroSys 2010). Such a worker
+// is called warm.
 
 // These constants bound how long a batch waits for a worker that has already loaded its function. The usual wait
-// is warmWorkerWait, or the function's loading time if that is longer. The wait extends up to maxWarmWaitBehindOwnJob if the worker
-// is busy with the batch's own job.
+// is warmWorkerWait, or the function's loading time if that is longer. The wait extends up to maxWarmWaitBehindOwnJob
+// if the worker is busy with the batch's own job.
 const warmWorkerWait, maxWarmWaitBehindOwnJob = 5 * time.Second, time.Minute
 
 // warmWorkerState describes the workers that have loaded a stage's function.
@@ -27,15 +28,15 @@ type warmWorkerState struct {
 	hasWaitTimer       bool                   // a timer is set for waitEndsAt
 }
 
-// prefersWarmWorkers reports whether the stage's batches should wait for the workers that have already loaded its function
-// (delay scheduling).
+// prefersWarmWorkers reports whether the stage's batches should wait for the workers that have already loaded its
+// function (delay scheduling).
 func (l *Ledger) prefersWarmWorkers(stage *stage) bool {
 	hasFewProcesses := stage.needs.Warm > 0 && stage.maxUsableSlots() > 0
 	return !l.cfg.SingleWorker && stage.inPipeline() && hasFewProcesses
 }
 
-// startWarmWorkerWait is called when a stage gets a batch to lease. It starts the period in which the stage waits for the
-// workers that have loaded its function.
+// startWarmWorkerWait is called when a stage gets a batch to lease. It starts the period in which the stage waits for
+// the workers that have loaded its function.
 func (l *Ledger) startWarmWorkerWait(stage *stage) {
 	stage.pipeline.waitStartedAt = l.now
 	stage.pipeline.waitEndsAt = l.now.Add(max(warmWorkerWait, min(stage.pipeline.maxLoadingTime, maxProcessTimeSlice)))
@@ -44,26 +45,29 @@ func (l *Ledger) startWarmWorkerWait(stage *stage) {
 	}
 }
 
-// extendOrEndWarmWait offers a stage to all workers, once the stage has waited long enough for the workers that have loaded
-// its function.
+// extendOrEndWarmWait sets a timer for the end of a stage's wait for its warm workers. Once that time has come, it
+// extends the wait if a warm worker is busy with the same job, and otherwise offers the stage to all workers.
 func (l *Ledger) extendOrEndWarmWait(stage *stage) {
-	if l.now >= stage.pipeline.waitEndsAt && l.now < stage.pipeline.waitStartedAt.Add(maxWarmWaitBehindOwnJob) && l.hasWarmWorkerBusyWithJob(stage) {
-		stage.pipeline.waitEndsAt = l.now.Add(warmWorkerWait)
+	warm := &stage.pipeline.warmWorkerState
+	mayExtend := l.now >= warm.waitEndsAt && l.now < warm.waitStartedAt.Add(maxWarmWaitBehindOwnJob)
+	if mayExtend && l.hasWarmWorkerBusyWithJob(stage) {
+		warm.waitEndsAt = l.now.Add(warmWorkerWait)
 	}
-	stage.pipeline.hasWaitTimer = l.now < stage.pipeline.waitEndsAt
-	if stage.pipeline.hasWaitTimer {
-		l.setJobTimer(stage.job, stage.pipeline.waitEndsAt, func(job *job) {
-			if job.openStageAt(stage.index) == stage {
-				l.extendOrEndWarmWait(stage)
-			}
-		})
-	} else {
+
+	warm.hasWaitTimer = l.now < warm.waitEndsAt
+	if !warm.hasWaitTimer {
 		l.needsFleetPass = true
+		return
 	}
+	l.setJobTimer(stage.job, warm.waitEndsAt, func(job *job) {
+		if job.openStageAt(stage.index) == stage {
+			l.extendOrEndWarmWait(stage)
+		}
+	})
 }
 
-// hasWarmWorkerBusyWithJob reports whether another stage of the same job is running on a worker where this stage has an idle
-// process.
+// hasWarmWorkerBusyWithJob reports whether another stage of the same job is running on a worker where this stage has an
+// idle process.
 func (l *Ledger) hasWarmWorkerBusyWithJob(stage *stage) bool {
 	return slices.ContainsFunc(stage.group.members, func(worker *workers.Worker) bool {
 		return l.hasIdleProcess(stage, worker) && l.hasJobLeaseOn(stage.job, worker)
@@ -72,12 +76,12 @@ func (l *Ledger) hasWarmWorkerBusyWithJob(stage *stage) bool {
 
 // hasIdleProcess reports whether a worker has more processes for the stage than it has leases of the stage.
 func (l *Ledger) hasIdleProcess(stage *stage, worker *workers.Worker) bool {
-	most := stage.pipeline.peakLeasesByWorker[worker.ID]
-	return most > 0 && l.countStageLeasesOn(stage, worker) < most
+	processes := stage.pipeline.peakLeasesByWorker[worker.ID]
+	return processes > 0 && l.countStageLeasesOn(stage, worker) < processes
 }
 
-// wouldStartSurplusProcess reports whether a lease on this worker would start a new process although the stage already has
-// as many processes as it can use.
+// wouldStartSurplusProcess reports whether a lease on this worker would start a new process although the stage already
+// has as many processes as it can use.
 func (l *Ledger) wouldStartSurplusProcess(stage *stage, worker *workers.Worker) bool {
 	if l.now >= stage.pipeline.waitEndsAt || l.hasIdleProcess(stage, worker) {
 		return false

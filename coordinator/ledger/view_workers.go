@@ -1,0 +1,53 @@
+package ledger
+
+import (
+	"cmp"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+)
+
+// This file builds the views of the workers that the ledger currently tracks. view_dead_workers.go adds the dead ones.
+
+// WorkerViews returns a view of each known worker, sorted by name. A worker is known if it is attached, was attached
+// recently, is cordoned, or is a gossip member.
+func (l *Ledger) WorkerViews(at model.Time) []placement.WorkerView {
+	var list []placement.WorkerView
+	for _, worker := range l.fleet.All() {
+		list = append(list, l.buildWorkerView(worker, at))
+	}
+	for _, id := range l.state.CordonedWorkers {
+		if l.fleet.Get(id) == nil {
+			absent := &workers.Worker{Hello: workers.Hello{ID: id}, IsCordoned: true}
+			list = append(list, placement.WorkerView{
+				Worker:      absent,
+				State:       pb.WorkerState_WORKER_STATE_DISCONNECTED,
+				StateReason: "it is cordoned and not attached",
+			})
+		}
+	}
+
+	slices.SortFunc(list, func(a, b placement.WorkerView) int { return cmp.Compare(a.Worker.ID, b.Worker.ID) })
+	return list
+}
+
+// WorkerView returns a view of a worker as of the given time.
+func (l *Ledger) WorkerView(id model.WorkerID, at model.Time) (placement.WorkerView, bool) {
+	if worker := l.fleet.Get(id); worker != nil {
+		return l.buildWorkerView(worker, at), true
+	}
+	return placement.WorkerView{}, false
+}
+
+func (l *Ledger) buildWorkerView(worker *workers.Worker, at model.Time) placement.WorkerView {
+	view := placement.NewWorkerView(worker, max(at, l.now))
+	view.ExcludedJobCount = len(l.JobsExcludingHost(worker.Host))
+	if view.ExcludedJobCount > 0 && view.StateReason == "" {
+		jobs := placement.FormatCount(view.ExcludedJobCount, "job", "jobs")
+		view.StateReason = "its host is excluded from " + jobs + ", after repeated failures that no other host has reproduced"
+	}
+	return view
+}

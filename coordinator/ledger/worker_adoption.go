@@ -1,0 +1,146 @@
+package ledger
+
+import (
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/contract/needs"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// Individual leases are not logged, so after a failover the new leader doesn't know which batches are running. It
+// learns that from the workers, and adopts their leases rather than repeat the work.
+//
+//  1. withholdInheritedRanges blocks the positions that the previous leader may have leased.
+//  2. Each worker reports its leases when it attaches, and tryAdoptLease takes over those that are still needed.
+//  3. Once all workers have attached, or the grace period is over, endFailoverGrace releases the blocked positions.
+//
+// A worker that reattaches to the same leader reports its leases in the same way.
+
+// tryAdoptLease takes over a lease that a worker reports when it attaches, and reports whether the lease may continue.
+// The lease continues if its range is still needed and no other lease overlaps that range.
+func (l *Ledger) tryAdoptLease(worker *workers.Worker, held *workpb.HeldLease) bool {
+	fence := model.FenceFromProto(held.Fence)
+	if lease := l.leasesByFence[fence]; lease != nil {
+		if held.HasStarted && !lease.isStartConfirmed {
+			lease.isStartConfirmed = true
+			lease.lastProgressAt = l.now
+		}
+		return lease.worker == worker
+	}
+
+	if worker.IsFlapping() {
+		return false // adopting an expired lease would renew it
+	}
+	batch := l.prepareBatchForAdoption(worker, held)
+	if batch == nil {
+		return false
+	}
+
+	slots := int(min(max(held.Slots, 1), uint32(worker.Slots)))
+	if held.SharesSlot && batch.stage.sharesSlots() {
+		slots = 0
+	}
+	lease := l.registerLease(batch, worker, fence, slots)
+	lease.gpus = needs.Devices(held.GpuMask) & allGPUs(worker)
+	lease.isStartConfirmed = held.HasStarted
+	lease.lastProgressAt = l.now
+	lease.wasReadopted = fence.Term == l.term
+	lease.ranBeforeAdoption = held.HasStarted
+
+	// A failover loses Lease.RetriesOnOtherHost, so assume that it was set.
+	batch.retriesOnOtherHost = worker.Host != "" && batch.mayGetExtraAttempt()
+	// The worker has given back part of the range. Log the start again, because the log may still have the
+	// original range.
+	if held.ReturnedFrom > 0 && batch.isAtMostOnce() {
+		l.logAtMostOnceStart(lease)
+	}
+	return true
+}
+
+// prepareBatchForAdoption finds or creates the batch for a lease that a worker reports but the ledger doesn't know, and
+// restores what the lease reveals about that batch. It returns nil if the lease must end.
+func (l *Ledger) prepareBatchForAdoption(worker *workers.Worker, held *workpb.HeldLease) *batch {
+	fence := model.FenceFromProto(held.Fence)
+	heldRange := model.RangeFromProto(model.RetainedRange(held.Range, held.ReturnedFrom))
+	if held.Kind == model.KindExecute {
+		return l.inheritedExecutorBatch(fence, heldRange)
+	}
+	if l.staleAttemptReason(fence, held.Kind, heldRange) != "" || l.state.IsFailureLogged(fence, heldRange) {
+		return nil
+	}
+
+	stage := l.stageForRange(heldRange)
+	l.shrinkBatchToHeldLease(stage, held)
+	var batch *batch
+	switch known := stage.batches.FindExact(heldRange.From, heldRange.To); {
+	// Don't adopt this merge, because another merge may have deleted some of its inputs.
+	case stage.dropsMergedInputs():
+		return nil
+	case known != nil && known.Value.phase != batchLeased:
+		batch = known.Value
+	case stage.role == roleMerge || stage.batches.Overlaps(heldRange.From, heldRange.To):
+		return nil
+	default:
+		batch = l.addBatch(stage, heldRange.From, heldRange.To)
+	}
+
+	if batch.kind != held.Kind {
+		batch.attemptsBeforeBisect = max(batch.attemptsUsed, batch.attemptsBeforeBisect)
+		batch.kind = held.Kind
+		// The search for a bad record starts with a fresh count of attempts, as in retryBatchAsKind.
+		if model.IsBadRecordSearch(held.Kind) {
+			batch.attemptsUsed = 0
+		}
+	}
+
+	// If the lease has more slots than usual, assume that the batch needs all of a worker's memory. The log
+	// doesn't record that need.
+	if int(held.Slots) > stage.group.slotsPerLease(worker) && !l.canUseMultipleSlots(batch) && !batch.needsIsolation {
+		batch.slotPolicy = slotPolicyAllSlots
+	}
+	return batch
+}
+
+// withholdInheritedRanges blocks those positions of an inherited job that the previous leader may have leased. They
+// stay blocked until that leader's workers have reported their leases. Some jobs need no such wait: a new or still
+// uploading job has no old leases, and a retry makes a job's old leases void.
+func (l *Ledger) withholdInheritedRanges(job *job) {
+	if len(l.awaitedWorkers) == 0 || job.AwaitsUploads {
+		return
+	}
+	for _, stage := range job.openStages {
+		stage.withheldUpTo = stage.durable.LeaseHighWater
+		if stage.readsSource() {
+			stage.withheldUpTo = stage.layout.NextAllowedStart(stage.withheldUpTo)
+		}
+	}
+	l.requeueJob(job)
+}
+
+// stopAwaitingWorker stops waiting for one of the previous leader's workers, because the worker has attached or never
+// will.
+func (l *Ledger) stopAwaitingWorker(id model.WorkerID) {
+	if !l.awaitedWorkers[id] {
+		return
+	}
+	delete(l.awaitedWorkers, id)
+	if len(l.awaitedWorkers) == 0 {
+		l.endFailoverGrace()
+	}
+}
+
+// endFailoverGrace ends the grace period after a failover, and unblocks the ranges that the previous leader may have
+// leased. By now, all of that leader's workers have reported their leases, or have had enough time to do so.
+func (l *Ledger) endFailoverGrace() {
+	clear(l.awaitedWorkers)
+	l.interruptUnreportedStarts()
+	for _, durableJob := range l.state.Jobs {
+		if job := l.liveJobs[durableJob.ID]; job != nil {
+			for _, stage := range job.openStages {
+				stage.withheldUpTo = 0
+			}
+			l.requeueJob(job)
+		}
+	}
+	l.needsFleetPass = true
+}

@@ -12,6 +12,9 @@ import (
 // With --retries 0, a user's program is never started twice on the same batch. Every new attempt goes through
 // makeBatchReady, which gives the batch up instead if it has already started once. Each start is logged before its
 // grant is sent, so the guarantee holds even if the leader and the worker are lost together.
+//
+// After a failover, the new leader inherits these logged starts. It resolves each one when its worker attaches, and
+// treats those that no worker reports as interrupted.
 
 const reasonRerunForbidden = "a batch was interrupted, and --retries 0 forbids a second attempt"
 
@@ -29,12 +32,12 @@ func (s *stage) runsUserCode() bool {
 // isAtMostOnce reports whether the batch may be started only once.
 func (b *batch) isAtMostOnce() bool { return b.kind == model.KindProcess && b.stage.isAtMostOnce() }
 
-// isRerunForbidden reports whether the batch may not be started again, because it has had its only attempt, its record has
-// had its last call, or it has lost too many workers.
+// isRerunForbidden reports whether the batch may not be started again, because it has had its only attempt, its record
+// has had its last call, or it has lost too many workers.
 func (b *batch) isRerunForbidden() bool { return b.rerunForbidden && b.kind == model.KindProcess }
 
-// interruptAtMostOnceBatch records that a batch's only allowed attempt was stopped by an outside cause, and did not fail by
-// itself.
+// interruptAtMostOnceBatch records that a batch's only allowed attempt was stopped by an outside cause, and did not
+// fail by itself.
 func (l *Ledger) interruptAtMostOnceBatch(batch *batch, worker model.WorkerID, reason string) {
 	batch.rerunForbidden = true
 	batch.lastErr = attemptError{class: model.ClassExpired, reason: reason, worker: worker, attemptNumber: batch.leasesGranted}
@@ -61,30 +64,40 @@ func (l *Ledger) inheritLoggedStarts(job *job) {
 	}
 }
 
-// isStartUnreported takes an attempt whose start an earlier leader has logged. It reports whether this leader has seen
-// neither a lease nor an outcome for that attempt.
+// isStartUnreported reports whether this leader has seen neither a lease nor an outcome for an inherited start.
 func (l *Ledger) isStartUnreported(start *facts.RangeStarted) bool {
 	r := model.RangeFromProto(start.Range)
-	if l.liveJobs[r.Job] == nil || l.stageForRange(r) == nil || l.leasesByFence[model.FenceFromProto(start.Fence)] != nil {
+	if l.liveJobs[r.Job] == nil {
 		return false
 	}
-	span := l.stageForRange(r).durable.AtMostOnceStarts.FindExact(r.From, r.To)
+	stage := l.stageForRange(r)
+	if stage == nil || l.leasesByFence[model.FenceFromProto(start.Fence)] != nil {
+		return false
+	}
+
+	span := stage.durable.AtMostOnceStarts.FindExact(r.From, r.To)
 	return span != nil && span.Value == start
 }
 
-// reconcileInheritedStarts is called when a worker attaches. It resolves the worker's attempts whose start an earlier leader
-// has logged. If such an attempt has finished, its lease is adopted, so that a failure is counted. If the worker
-// is still the same process but doesn't know the lease, the grant never arrived, so the logged start is cancelled.
+// reconcileInheritedStarts compares the inherited starts of a worker that has just attached with what it reports.
 func (l *Ledger) reconcileInheritedStarts(worker *workers.Worker, e WorkerAttached) {
 	for _, start := range l.inheritedStarts {
 		if model.WorkerID(start.Worker) != worker.ID || !l.isStartUnreported(start) {
 			continue
 		}
-		switch fence := model.FenceFromProto(start.Fence); {
-		case slices.ContainsFunc(e.Outcomes, func(o *workpb.Outcome) bool { return model.FenceFromProto(o.Fence) == fence }):
+
+		fence := model.FenceFromProto(start.Fence)
+		isItsOutcome := func(o *workpb.Outcome) bool { return model.FenceFromProto(o.Fence) == fence }
+		isItsLease := func(h *workpb.HeldLease) bool { return model.FenceFromProto(h.Fence) == fence }
+		switch {
+		case slices.ContainsFunc(e.Outcomes, isItsOutcome):
+			// The attempt has finished. Adopt its lease, so that a failure is counted.
 			l.tryAdoptLease(worker, &workpb.HeldLease{Fence: start.Fence, Kind: model.KindProcess, Range: start.Range, HasStarted: true})
-		case slices.ContainsFunc(e.Leases, func(h *workpb.HeldLease) bool { return model.FenceFromProto(h.Fence) == fence }):
+		case slices.ContainsFunc(e.Leases, isItsLease):
+			// The worker still holds the lease, so the logged start stands.
 		case start.Incarnation == worker.Incarnation:
+			// The same process has no record of the lease, so the grant never arrived. A fact without a worker cancels
+			// the logged start.
 			l.logFact(&facts.RangeStarted{Range: start.Range})
 		}
 	}
@@ -97,10 +110,12 @@ func (l *Ledger) interruptUnreportedStarts() {
 		if !l.isStartUnreported(start) {
 			continue
 		}
+
 		r := model.RangeFromProto(start.Range)
 		stage := l.stageForRange(r)
 		l.cancelRange(stage, r.From, r.To, reasonRerunForbidden)
-		l.interruptAtMostOnceBatch(l.addBatch(stage, r.From, r.To), model.WorkerID(start.Worker), "worker "+start.Worker+" was lost with its coordinator")
+		batch := l.addBatch(stage, r.From, r.To)
+		l.interruptAtMostOnceBatch(batch, model.WorkerID(start.Worker), "worker "+start.Worker+" was lost with its coordinator")
 		l.requeueJob(stage.job)
 	}
 	l.inheritedStarts = nil

@@ -7,32 +7,37 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
+const (
+	// defaultAttemptsPerBatch applies if the job doesn't set max_attempts.
+	defaultAttemptsPerBatch = 4
+
+	// minCommitAttempts and minMoveFilesAttempts are the minimum numbers of attempts for the two steps of a commit. The
+	// second step moves the files into place. It is retried for minutes, because giving up could leave the old output
+	// partly deleted.
+	minCommitAttempts    = 4
+	minMoveFilesAttempts = 20
+
+	// maxTimedOutPlanAttempts is the number of attempts allowed for planning after it has timed out.
+	maxTimedOutPlanAttempts = 2
+
+	// freshAttemptsPerSplitPart is how many attempts each part of a split batch gets beyond the failures that it
+	// inherits, because another part may have caused those failures.
+	freshAttemptsPerSplitPart = 2
+
+	unlimitedAttempts = math.MaxUint32
+)
+
 // attemptsPerBatch returns how many attempts each batch of the stage is allowed.
 func (s *stage) attemptsPerBatch() uint32 {
 	if configured := s.configuredMaxAttempts(); configured > 0 {
 		return configured
 	}
-	return 4
+	return defaultAttemptsPerBatch
 }
-
-// minCommitAttempts and minMoveFilesAttempts are the minimum numbers of attempts for the two steps of a commit. The second
-// step moves the files into place. It is retried for minutes, because giving up could leave the old output partly
-// deleted.
-const minCommitAttempts, minMoveFilesAttempts = 4, 20
-
-// maxTimedOutPlanAttempts is the number of attempts allowed for planning after it has timed out.
-const maxTimedOutPlanAttempts = 2
-
-// freshAttemptsPerSplitPart is how many fresh attempts each part of a split batch gets. The failures that a part inherits may
-// have been caused by another part.
-const freshAttemptsPerSplitPart = 2
-
-// unlimitedAttempts stands for no limit on a batch's attempts.
-const unlimitedAttempts = math.MaxUint32
 
 // attemptLimit holds the limits on a batch's failures.
 type attemptLimit struct {
-	maxAttempts            uint32 // the most attempts that the batch may use
+	maxAttempts            uint32 // the number of attempts that the batch may use
 	retriesPermanentErrors bool   // retry even after a failure that is certain to repeat
 }
 
@@ -40,9 +45,11 @@ type attemptLimit struct {
 // wins.
 func (l *Ledger) attemptLimitFor(batch *batch) attemptLimit {
 	stage := batch.stage
-	stageLimit := batch.stage.attemptsPerBatch()
+	stageLimit := stage.attemptsPerBatch()
 	batchLimit := max(stageLimit, batch.inheritedAttempts+min(stageLimit, freshAttemptsPerSplitPart))
 	startsStream := stage.role == rolePlanStream && !stage.job.PlanOnly
+	hasDefaultLimit := stage.job.Settings.MaxAttempts == 0
+
 	switch {
 	case stage.job.isMovingFiles():
 		return attemptLimit{maxAttempts: max(stageLimit, minMoveFilesAttempts), retriesPermanentErrors: true}
@@ -50,15 +57,14 @@ func (l *Ledger) attemptLimitFor(batch *batch) attemptLimit {
 		return attemptLimit{maxAttempts: max(stageLimit, minCommitAttempts), retriesPermanentErrors: true}
 	case batch.kind == model.KindPlan && batch.lastErr.class == model.ClassKilledTime:
 		return attemptLimit{maxAttempts: maxTimedOutPlanAttempts}
-	// Retry whatever lastErr says. That error comes from processing the batch, not from this search for the bad
-	// record.
 	case model.IsBadRecordSearch(batch.kind):
+		// Retry even if lastErr is permanent, because it comes from processing the batch and not from this search.
 		return attemptLimit{maxAttempts: stageLimit, retriesPermanentErrors: true}
-	// The stream can't start because its output is unavailable. Keep trying until the outage ends.
-	case startsStream && batch.lastErr.class == model.ClassUnavailable && stage.job.Settings.MaxAttempts == 0:
+	case hasDefaultLimit && startsStream && batch.lastErr.class == model.ClassUnavailable:
+		// The stream can't start because its output is unavailable. Keep trying until the outage ends.
 		return attemptLimit{maxAttempts: unlimitedAttempts}
-	// By default, a stream has unlimited attempts, so that it survives an outage.
-	case batch.processesRecords() && stage.role == roleStream && stage.job.Settings.MaxAttempts == 0:
+	case hasDefaultLimit && stage.role == roleStream && batch.processesRecords():
+		// A running stream must survive an outage too.
 		return attemptLimit{maxAttempts: unlimitedAttempts}
 	}
 	return attemptLimit{maxAttempts: batchLimit}
@@ -68,11 +74,12 @@ func (l *Ledger) attemptLimitFor(batch *batch) attemptLimit {
 func (l *Ledger) isOutOfAttempts(batch *batch) bool {
 	limit := l.attemptLimitFor(batch)
 	policy := verdict.PolicyByClass[batch.lastErr.class]
-	useless := policy.IsDeterministic && !limit.retriesPermanentErrors
-	return batch.attemptsUsed >= limit.maxAttempts || useless
+	isRetryUseless := policy.IsDeterministic && !limit.retriesPermanentErrors
+	return batch.attemptsUsed >= limit.maxAttempts || isRetryUseless
 }
 
 // exceedsRetryBudget reports whether the job has exceeded its retry budget.
 func (j *job) exceedsRetryBudget() bool {
-	return j.Settings.Limits.GetRetryBudget() > 0 && uint64(j.RetriedAttempts-j.RetriesBeforeReopen) > j.Settings.Limits.GetRetryBudget()
+	budget := j.Settings.Limits.GetRetryBudget()
+	return budget > 0 && uint64(j.RetriedAttempts-j.RetriesBeforeReopen) > budget
 }

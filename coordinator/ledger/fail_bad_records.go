@@ -19,15 +19,21 @@ import (
 // When a batch of source records fails, it is retried as two halves. This finds one bad record among n records
 // after log2(n)+1 failures (F. K. Hwang, JASA 1972). Each half that succeeds is accepted immediately. To find a
 // record boundary for the cut, the ledger grants a worker a lease of KindBisect.
+//
+// A batch that can't be cut any further contains the bad record, which a lease of KindDeadLetter then saves as a dead
+// letter. However, an outage also makes batches fail. If that is a possible cause, the batch waits as a suspect: it is
+// retried as soon as another batch succeeds, and is treated as bad data once no other batch can run.
+//
+// fail_bad_record_limits.go decides how many bad records a job may have.
 
 // processesRecords reports whether the batch processes records that can be told apart by their positions.
 func (b *batch) processesRecords() bool {
 	return b.kind == model.KindProcess && b.stage.hasRecordLayout()
 }
 
-// needsWholeWorker reports whether the batch needs a whole worker.
+// needsWholeWorker reports whether the batch must run alone, or with all of a worker's slots.
 func (b *batch) needsWholeWorker() bool {
-	return b.needsIsolation || b.slotPolicy == slotPolicyAllSlots && b.kind == model.KindProcess
+	return b.needsIsolation || (b.slotPolicy == slotPolicyAllSlots && b.kind == model.KindProcess)
 }
 
 // canBisect reports whether the batch may be bisected at all. If the user's code can see where batches begin and
@@ -78,6 +84,7 @@ func (l *Ledger) handleBisectOutcome(batch *batch, outcome *workpb.Outcome) {
 		batch.lastErr.failure = outcome.Failure
 		batch.lastErr.reason = truncatedFailureMessage(outcome.Failure)
 	}
+
 	batch.isIndivisible = len(outcome.SplitPoints) == 0
 	if batch.isIndivisible {
 		l.applyVerdict(batch, l.buildFailedBatch(batch).DecideAfterFailedBisect())
@@ -94,10 +101,12 @@ func (l *Ledger) splitBatch(whole *batch, cuts []int64) {
 	// Leases for the parts depend on the split, so they must become void if a failover loses this fact.
 	stage.requiredFacts = l.state.FactCount
 	whole.setPhase(batchDropped)
+
 	// The parts are retried after a backoff only if the failure may go away with time.
-	from := whole.from
-	needsBackoff := !verdict.PolicyByClass[whole.lastErr.class].IsDeterministic && whole.lastErr.class != model.ClassKilledMemory
+	class := whole.lastErr.class
+	needsBackoff := !verdict.PolicyByClass[class].IsDeterministic && class != model.ClassKilledMemory
 	var parts []*batch
+	from := whole.from
 	for _, to := range append(slices.Clone(cuts), int64(whole.to)) {
 		part := l.addBatch(stage, from, model.Position(to))
 		part.attemptsUsed = whole.attemptsUsed
@@ -109,10 +118,12 @@ func (l *Ledger) splitBatch(whole *batch, cuts []int64) {
 		part.needsIsolation = whole.needsIsolation
 		part.consecutiveLosses = whole.consecutiveLosses
 		part.blamedFailure = whole.blamedFailure
+
 		// A part may fit on a worker where the whole batch did not.
 		part.ineligibilities = slices.DeleteFunc(slices.Clone(whole.ineligibilities), func(entry ineligibility) bool {
 			return entry.class == model.ClassDiskFull
 		})
+
 		from = part.to
 		if needsBackoff && part.attemptsUsed < stage.attemptsPerBatch() {
 			l.backOffBatch(part)
@@ -121,8 +132,9 @@ func (l *Ledger) splitBatch(whole *batch, cuts []int64) {
 		}
 		parts = append(parts, part)
 	}
-	for _, batch := range parts {
-		l.failOrPauseIfIneligible(batch)
+
+	for _, part := range parts {
+		l.failOrPauseIfIneligible(part)
 	}
 }
 
@@ -133,13 +145,14 @@ func (l *Ledger) parkBatch(batch *batch, phase batchPhase) {
 	l.resolveSuspectBatches(batch.stage)
 }
 
-// retrySuspectBatches is called after a batch has succeeded. It gives another attempt to each suspect, that is, each
-// batch whose failures may have been caused by an outage.
+// retrySuspectBatches gives each suspect another attempt. It is called after a batch has succeeded, which shows that
+// any outage is over.
 func (l *Ledger) retrySuspectBatches(stage *stage) {
 	if !stage.mayHaveSuspectBatches {
 		return
 	}
 	stage.mayHaveSuspectBatches = false
+
 	for _, span := range stage.batches.List {
 		if batch := span.Value; batch.phase == batchSuspect {
 			l.makeBatchReady(batch)
@@ -148,18 +161,22 @@ func (l *Ledger) retrySuspectBatches(stage *stage) {
 	l.recheckStageEligibility(stage)
 }
 
-// resolveSuspectBatches decides about the suspects, the batches whose failures may have been caused by an outage. It acts
-// once no other batch can run. The suspects are dead-lettered, unless no batch of the stage has ever succeeded.
+// resolveSuspectBatches treats the suspects as bad data once no other batch can run. If no batch of the stage has ever
+// succeeded, it fails the job instead.
 func (l *Ledger) resolveSuspectBatches(current *stage) {
-	mayRuleOutOutage := func(other *stage) bool { return (other == current || current.inPipeline()) && l.mayStillSucceed(other) }
+	mayRuleOutOutage := func(other *stage) bool {
+		return (other == current || current.inPipeline()) && l.mayStillSucceed(other)
+	}
 	if !current.mayHaveSuspectBatches || slices.ContainsFunc(current.job.openStages, mayRuleOutOutage) {
 		return
 	}
+
 	for _, span := range slices.Clone(current.batches.List) {
 		batch := span.Value
 		if batch.phase != batchSuspect {
 			continue
 		}
+
 		batch.setPhase(batchUndecided)
 		if current.durable.BatchCount == 0 {
 			l.failJobWithNote(batch, note.NoBatchSucceeded.New())
@@ -172,7 +189,7 @@ func (l *Ledger) resolveSuspectBatches(current *stage) {
 	}
 }
 
-// mayStillSucceed reports whether the stage may still have a success before its suspects are settled, because another
+// mayStillSucceed reports whether the stage may still have a success before its suspects are resolved, because another
 // batch is running or can run.
 func (l *Ledger) mayStillSucceed(stage *stage) bool {
 	willRun := func(span batching.Span[*batch]) bool {
@@ -203,13 +220,14 @@ func (s *stage) badRecordsInOtherStages() uint64 {
 // unlimitedBadRecords stands for no limit on bad records. It is used until a percentage limit can be applied.
 const unlimitedBadRecords = math.MaxInt64
 
-// maxBadRecords returns how many bad records the job may have. If the outcome o is not nil, its records are counted too.
+// maxBadRecords returns how many bad records the job may have. If outcome is not nil, its records are counted too.
 // A percentage limit refers to the total number of records. That total is known only when all input has been read,
 // because a compressed file can hold any number of records. Until then there is no limit.
 func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 	job := s.job
-	if job.BadRecordLimit().Share == 0 || job.Plan == nil {
-		return job.BadRecordLimit().Records
+	limit := job.BadRecordLimit()
+	if limit.Share == 0 || job.Plan == nil {
+		return limit.Records
 	}
 	if s.durable.InputStillGrowing {
 		return unlimitedBadRecords
@@ -218,39 +236,46 @@ func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 	if s.isCutByUpstreamRecords() {
 		return s.badRecordsInOtherStages() + s.pipelineBadRecordAllowance()
 	}
-	var totalRecords, allowed int64
+
+	// Stages that read upstream records have their own allowance, so what they have skipped comes on top.
+	var skippedDownstream int64
 	for n, durable := range job.Stages {
 		if model.ReadsUpstreamRecords(job.StagePlan(n)) {
-			allowed += durable.AllRoundTotals().Counters.GetRecordsSkipped()
+			skippedDownstream += durable.AllRoundTotals().Counters.GetRecordsSkipped()
 		}
 	}
+
+	var totalRecords int64
+	finishesRange := outcome.GetKind() == model.KindProcess || outcome.GetKind() == model.KindDeadLetter
 	for n, durable := range job.ScanStages() {
 		done := durable.DoneRanges.PositionCount
 		recordsIn := durable.AllRoundTotals().Counters.GetRecordsIn()
 		recordsOut := durable.Counters.GetRecordsOut()
-		includesOutcome := n == int(outcome.GetRange().GetStage()) && (outcome.GetKind() == model.KindProcess || outcome.GetKind() == model.KindDeadLetter)
+		includesOutcome := finishesRange && n == int(outcome.GetRange().GetStage())
 		if includesOutcome {
 			done += model.Position(outcome.Range.To - outcome.Range.From)
 			recordsIn += outcome.Counters.GetRecordsIn()
 			recordsOut += outcome.Counters.GetRecordsOut()
 		}
-		switch s := job.StagePlan(n); {
-		// A stream's input never ends, so apply the percentage to the records read so far.
-		case s.Cut.GetSerial() && includesOutcome:
-			return max(job.BadRecordLimit().Of(float64(recordsIn)), minBadRecordCutoff)
-		case done < durable.PositionCount, s.Cut.GetSerial():
+
+		scan := job.StagePlan(n)
+		isStream := scan.Cut.GetSerial()
+		switch {
+		case isStream && includesOutcome:
+			// A stream's input never ends, so apply the percentage to the records read so far.
+			return max(limit.Of(float64(recordsIn)), minBadRecordCutoff)
+		case isStream || done < durable.PositionCount:
 			return unlimitedBadRecords
-		// The job has reached its row limit and never reads the rest of its input, so the total stays unknown.
-		case s.PrefixLimit != nil && recordsOut >= s.GetPrefixLimit():
+		case scan.PrefixLimit != nil && recordsOut >= scan.GetPrefixLimit():
+			// The job has reached its row limit and never reads the rest of its input, so the total stays unknown.
 			return unlimitedBadRecords
-		// Count files, not records. A failed invocation on a file counts as one bad record, so a successful invocation must
-		// count as one record too.
-		case s.Invocations.GetOfItems() && s.Cut.GetWholeFiles():
+		case scan.Invocations.GetOfItems() && scan.Cut.GetWholeFiles():
+			// A failed invocation on a file counts as one bad record, so a successful one must count as one record too.
 			recordsIn = int64(job.FragmentCount)
 		}
 		totalRecords += recordsIn
 	}
-	return job.BadRecordLimit().Of(float64(totalRecords)) + uint64(allowed)
+	return limit.Of(float64(totalRecords)) + uint64(skippedDownstream)
 }
 
 // badRecordCutoff returns the number of bad records at which a job with a percentage limit stops searching for more bad
@@ -259,30 +284,33 @@ func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 // its input.
 func (s *stage) badRecordCutoff() uint64 {
 	job := s.job
-	if job.BadRecordLimit().Share == 0 || job.Plan == nil {
+	limit := job.BadRecordLimit()
+	if limit.Share == 0 || job.Plan == nil {
 		return unlimitedBadRecords
 	}
 	if s.isCutByUpstreamRecords() {
-		return s.badRecordsInOtherStages() + max(job.BadRecordLimit().Of(2*job.ExpectedPositionCount(s.index)), minBadRecordCutoff)
+		return s.badRecordsInOtherStages() + max(limit.Of(2*job.ExpectedPositionCount(s.index)), minBadRecordCutoff)
 	}
-	var records, read, size float64
+
+	// Extrapolate the total number of records from the fraction of the input that has been read.
+	var recordsRead, weightRead, totalWeight float64
 	for n, durable := range job.ScanStages() {
 		if job.StagePlan(n).Cut.GetSerial() {
 			return unlimitedBadRecords
 		}
 		weight := float64(max(durable.ProgressWeight, 1))
-		records += float64(durable.AllRoundTotals().Counters.GetRecordsIn())
-		size += weight
-		read += weight * float64(durable.DoneRanges.PositionCount) / float64(max(durable.PositionCount, 1))
+		recordsRead += float64(durable.AllRoundTotals().Counters.GetRecordsIn())
+		totalWeight += weight
+		weightRead += weight * float64(durable.DoneRanges.PositionCount) / float64(max(durable.PositionCount, 1))
 	}
-	if read == 0 {
+	if weightRead == 0 {
 		return unlimitedBadRecords
 	}
-	return max(job.BadRecordLimit().Of(2*records*size/read), minBadRecordCutoff)
+	return max(limit.Of(2*recordsRead*totalWeight/weightRead), minBadRecordCutoff)
 }
 
-// minBadRecordCutoff is the number of bad records that a job with a percentage limit may always have before all its input is
-// read.
+// minBadRecordCutoff is the number of bad records that a job with a percentage limit may always have before all its
+// input is read.
 const minBadRecordCutoff = 1000
 
 func tooManyBadRecordsNote(bad int64, allowed jobspec.MaxBad) *pb.Note {

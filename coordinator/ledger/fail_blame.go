@@ -13,11 +13,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// This file applies package blame to the fleet and the pools: a worker receives a batch unless a worker with a better
-// rank is worth waiting for. Missing files (fail_ineligibility.go) and lost workers (fail_lost_workers.go) count against no host.
+// A batch can fail because of its input or because of its host, and one failure doesn't show which. Package blame
+// therefore tracks where each stage has failed and succeeded, and gives each worker a penalty for a batch. This file
+// applies those penalties to the fleet and the pools:
 //
-// A wait can end because time has passed or because the better worker has left. That needs no timer, because each
-// heartbeat offers work to its worker.
+//  1. recordFailureBlame and updateBlameOnSuccess report each outcome to the stage's blame.HostTracker.
+//  2. checkBetterWorker withholds a batch from a worker if one with a lower penalty is worth waiting for.
+//  3. retryOnOtherHost gives an item that has failed on only one host an extra attempt elsewhere.
+//
+// The wait in step 2 needs no timer, because each heartbeat offers work to its worker. Missing files
+// (fail_ineligibility.go) and lost workers (fail_lost_workers.go) count against no host.
 //
 // The policy is stated in docs/reference/failures.md, and each of its sentences has a script in testdata whose name
 // begins with "policy".
@@ -26,7 +31,7 @@ func blameLocation(worker *workers.Worker) blame.Location {
 	return blame.Location{Worker: worker.ID, Host: worker.Host}
 }
 
-// recordFailureBlame takes note of a failed attempt that the worker or its host may have caused.
+// recordFailureBlame records a failed attempt that the worker or its host may have caused.
 func (l *Ledger) recordFailureBlame(batch *batch, worker *workers.Worker, attemptErr attemptError) {
 	stage := batch.stage
 	policy := verdict.PolicyByClass[attemptErr.class]
@@ -35,9 +40,10 @@ func (l *Ledger) recordFailureBlame(batch *batch, worker *workers.Worker, attemp
 	}
 	l.jobsWithFailures[stage.job.ID] = true
 	l.recordIneligibility(batch, worker, attemptErr)
-	// The next attempt gets more memory, which usually helps.
-	getsMemory := attemptErr.class == model.ClassKilledMemory && batch.slotPolicy != slotPolicyAllSlots
-	if policy.HostBlameReason == "" || getsMemory {
+
+	// Don't blame the host for a lack of memory while the next attempt can get more, which usually helps.
+	canGetMoreMemory := attemptErr.class == model.ClassKilledMemory && batch.slotPolicy != slotPolicyAllSlots
+	if policy.HostBlameReason == "" || canGetMoreMemory {
 		return
 	}
 	if attemptErr.class == model.ClassKilledMemory && batch.kind == model.KindProcess {
@@ -47,6 +53,7 @@ func (l *Ledger) recordFailureBlame(batch *batch, worker *workers.Worker, attemp
 	if model.IsWorkerSpecificFailure(attemptErr.class) {
 		return
 	}
+
 	// A full disk says nothing about the input, so it neither reproduces another failure nor is reproduced by one.
 	diskFull := attemptErr.class == model.ClassDiskFull
 	if diskFull && batch.blamedFailure != nil && !batch.failedOnlyOnFullDisks {
@@ -59,14 +66,15 @@ func (l *Ledger) recordFailureBlame(batch *batch, worker *workers.Worker, attemp
 	batch.blamedFailure = l.blameHost(stage, worker, batch.blamedFailure)
 }
 
-// blameHost records a failure with blame.HostTracker.Failed. If that excludes the host, it recalls the leases that are
-// queued there and now belong elsewhere.
+// blameHost records a failure in the stage's blame.HostTracker. If that excludes the host, it recalls the leases that
+// are queued there and now belong elsewhere.
 func (l *Ledger) blameHost(stage *stage, worker *workers.Worker, earlier *blame.BatchFailures) *blame.BatchFailures {
 	wasExcluded := stage.hostBlame.IsHostExcluded(worker.Host)
 	failure := stage.hostBlame.RecordFailure(l.now, blameLocation(worker), earlier)
 	if wasExcluded || !stage.hostBlame.IsHostExcluded(worker.Host) {
 		return failure
 	}
+
 	for _, lease := range stage.activeLeases() {
 		isQueuedThere := lease.worker.Host == worker.Host && lease.worker.IsAttached && l.mayRecallLease(lease)
 		if isQueuedThere && l.checkBetterWorker(lease.batch, lease.worker).Kind != placement.OK {
@@ -76,7 +84,7 @@ func (l *Ledger) blameHost(stage *stage, worker *workers.Worker, earlier *blame.
 	return failure
 }
 
-// updateBlameOnSuccess takes note of a finished batch. The lease is nil if it has ended.
+// updateBlameOnSuccess credits a finished batch to its worker and host. The lease is nil if it has ended.
 func (l *Ledger) updateBlameOnSuccess(stage *stage, lease *lease, worker *workers.Worker, outcome *workpb.Outcome) {
 	skipped := outcome.Counters.GetRecordsSkipped()
 	if worker.Host != "" && slices.ContainsFunc(outcome.Failure.GetBadRecords(), (*pb.BadRecord).GetFailedInvocation) {
@@ -90,22 +98,26 @@ func (l *Ledger) updateBlameOnSuccess(stage *stage, lease *lease, worker *worker
 			return
 		}
 	}
+
 	// A batch whose outputs all exist has started no program.
 	if stage.plan.GetInvocations() != nil && stage.callPlan() != nil && outcome.Counters.GetRecordsIn() == 0 {
 		return
 	}
+
 	l.clearPoolBlame(stage, worker)
-	if wasFailing := stage.hostBlame.RecordSuccess(blameLocation(worker)); wasFailing {
+	wasFailing := stage.hostBlame.RecordSuccess(blameLocation(worker))
+	if wasFailing {
 		stage.job.unmarkBadHost(worker.Host)
 	}
 }
 
-// JobsExcludingHost returns the running jobs that have excluded a host from one of their stages, in the order of their IDs.
-// It omits a stage that no other host can run, because the exclusion has no effect there.
+// JobsExcludingHost returns the running jobs that have excluded a host from one of their stages, in the order of their
+// IDs. It omits a stage that no other host can run, because the exclusion has no effect there.
 func (l *Ledger) JobsExcludingHost(host string) (jobs []model.JobID) {
 	excludes := func(stage *stage) bool {
 		return stage.hostBlame.IsHostExcluded(host) && l.hasAlternativeHost(&batch{stage: stage, kind: stage.batchKind()}, host)
 	}
+
 	for id := range l.jobsWithFailures {
 		if slices.ContainsFunc(l.liveJobs[id].openStages, excludes) {
 			jobs = append(jobs, id)
@@ -116,31 +128,36 @@ func (l *Ledger) JobsExcludingHost(host string) (jobs []model.JobID) {
 }
 
 // penaltyOnWorker returns the reasons for a batch to avoid a worker.
-func (l *Ledger) penaltyOnWorker(batch *batch, worker *workers.Worker) (rank blame.Penalty) {
+func (l *Ledger) penaltyOnWorker(batch *batch, worker *workers.Worker) (penalty blame.Penalty) {
 	if worker.IsDiskFull {
-		rank = blame.DiskFull
+		penalty = blame.DiskFull
 	}
-	// The search for a bad record is new work until it fails itself. If it counted as a retry, saving a dead letter could
-	// wait for hours behind the items of another host.
+
+	// The search for a bad record is new work until it fails itself. If it counted as a retry, saving a dead letter
+	// could wait for hours behind the items of another host.
 	failure := batch.blamedFailure
 	if model.IsBadRecordSearch(batch.kind) && batch.attemptsUsed == 0 {
 		failure = nil
 	}
-	return rank | batch.stage.hostBlame.Penalty(l.now, blameLocation(worker), failure)
+	return penalty | batch.stage.hostBlame.Penalty(l.now, blameLocation(worker), failure)
 }
 
-// checkBetterWorker returns why a batch waits for a worker with more memory or a better rank than this one, or placement.OK.
+// checkBetterWorker returns why a batch waits for a worker with more memory or a lower penalty than this one, or
+// placement.OK.
 func (l *Ledger) checkBetterWorker(batch *batch, worker *workers.Worker) placement.Reason {
 	needsLarger := l.awaitsLargerWorker(batch)
 	if needsLarger && !l.hasClearlyMoreMemory(batch, worker) {
 		return placement.Reason{Kind: placement.AwaitsLargerWorker}
 	}
-	rank := l.penaltyOnWorker(batch, worker)
-	if rank == 0 {
+
+	penalty := l.penaltyOnWorker(batch, worker)
+	if penalty == 0 {
 		return placement.Reason{}
 	}
+
 	isBetter := func(other *workers.Worker) bool {
-		// Memory comes before rank. Otherwise a small and a large worker could each leave the batch to the other.
+		// Memory comes before the penalty. Otherwise a small and a large worker could each leave the batch to the
+		// other.
 		if needsLarger && !l.hasClearlyMoreMemory(batch, other) {
 			return false
 		}
@@ -148,43 +165,50 @@ func (l *Ledger) checkBetterWorker(batch *batch, worker *workers.Worker) placeme
 		if worker.IsDiskFull && !other.IsDiskFull {
 			return true
 		}
-		return l.penaltyOnWorker(batch, other) < rank && l.isWorthWaitingFor(batch, other)
+		return l.penaltyOnWorker(batch, other) < penalty && l.isWorthWaitingFor(batch, other)
 	}
-	isOfHost := rank&(blame.FailedOnSameHost|blame.ExcludedHost) != 0
-	waits := l.hasEligibleWorker(batch, isBetter) || isOfHost && l.awaitsHostFromPool(batch, worker.Host)
-	switch {
-	case !waits:
+	isHostPenalized := penalty&(blame.FailedOnSameHost|blame.ExcludedHost) != 0
+	shouldWait := l.hasEligibleWorker(batch, isBetter) || (isHostPenalized && l.awaitsHostFromPool(batch, worker.Host))
+	if !shouldWait {
 		return placement.Reason{}
-	case rank >= blame.DiskFull:
+	}
+
+	// Report the most severe part of the penalty.
+	switch {
+	case penalty >= blame.DiskFull:
 		return placement.Reason{Kind: placement.WorkerDiskFull}
-	case rank >= blame.ExcludedHost:
+	case penalty >= blame.ExcludedHost:
 		return placement.Reason{Kind: placement.HostExcluded, Detail: worker.Host}
-	case rank&blame.FailedOnSameWorker != 0 || worker.Host == "":
+	case penalty&blame.FailedOnSameWorker != 0 || worker.Host == "":
 		return placement.Reason{Kind: placement.AlreadyFailedBatch}
 	}
 	return placement.Reason{Kind: placement.HostAvoided, Detail: worker.Host}
 }
 
-// isWorthWaitingFor reports whether a worker has room for a batch, or can be expected to have room later.
+// isWorthWaitingFor reports whether a worker has capacity for a batch, or can be expected to have it later.
 func (l *Ledger) isWorthWaitingFor(batch *batch, worker *workers.Worker) bool {
 	if l.checkWorkerTimeLeft(batch, worker).Kind != placement.OK {
 		return false
 	}
+
+	leases := l.loadsByWorker[worker].leases
 	runsStage := func(lease *lease) bool { return lease.batch.stage == batch.stage && !lease.isQueued() }
-	isWorking := slices.ContainsFunc(l.loadsByWorker[worker].leases, runsStage)
+	isWorking := slices.ContainsFunc(leases, runsStage)
+
 	// A host with a stale mount is always idle. If it received the last attempt too, it would fail every job on a busy
 	// cluster. That attempt therefore also waits behind other jobs, though not behind streams, which never end.
 	if batch.lastErr.class == model.ClassUnavailable && batch.attemptsUsed+1 >= l.attemptLimitFor(batch).maxAttempts {
-		isWorking = slices.ContainsFunc(l.loadsByWorker[worker].leases, func(lease *lease) bool { return !lease.batch.stage.isUnbounded() })
+		isWorking = slices.ContainsFunc(leases, func(lease *lease) bool { return !lease.batch.stage.isUnbounded() })
 	}
+
 	if batch.stage.hostBlame.ShouldWaitForBusyHost(l.now, worker.Host, isWorking, batch.blamedFailure) {
 		return true
 	}
 	return worker.FreeSlots() > 0 && l.checkWorkerLoad(batch, worker).Kind == placement.OK
 }
 
-// hasEligibleWorker reports whether a worker that passes a test could run the batch once it has a free slot. A host of
-// `run --ssh` that is still starting counts too.
+// hasEligibleWorker reports whether a worker that satisfies accept could run the batch once it has a free slot. A host
+// of `run --ssh` that is still starting counts too.
 func (l *Ledger) hasEligibleWorker(batch *batch, accept func(*workers.Worker) bool) bool {
 	stage := batch.stage
 	qualifies := func(worker *workers.Worker) bool {
@@ -197,7 +221,12 @@ func (l *Ledger) hasEligibleWorker(batch *batch, accept func(*workers.Worker) bo
 		}
 		return isEligible
 	}
-	return stage.lastEligibleWorker != nil && qualifies(stage.lastEligibleWorker) || l.fleet.AnyWorker(qualifies)
+
+	// Checking the worker that qualified last time usually saves a search of the fleet.
+	if stage.lastEligibleWorker != nil && qualifies(stage.lastEligibleWorker) {
+		return true
+	}
+	return l.fleet.AnyWorker(qualifies)
 }
 
 // isStartingHost reports whether a worker belongs to a host of `run --ssh`, and has never attached.
@@ -207,8 +236,12 @@ func (l *Ledger) isStartingHost(worker *workers.Worker) bool {
 
 // awaitsHostFromPool reports whether a batch waits for a pool to bring another host than this one.
 func (l *Ledger) awaitsHostFromPool(batch *batch, host string) bool {
-	return batch.stage.hostBlame.MayWaitForPool(l.now, batch.blamedFailure) && slices.ContainsFunc(l.pools, func(p *pool) bool {
-		return l.canStartOnOtherHost(p, host) && l.checkSuitabilityAndTime(batch, l.hypotheticalPoolWorker(p, batch.stage)).Kind == placement.OK
+	if !batch.stage.hostBlame.MayWaitForPool(l.now, batch.blamedFailure) {
+		return false
+	}
+	return slices.ContainsFunc(l.pools, func(p *pool) bool {
+		return l.canStartOnOtherHost(p, host) &&
+			l.checkSuitabilityAndTime(batch, l.hypotheticalPoolWorker(p, batch.stage)).Kind == placement.OK
 	})
 }
 
@@ -237,10 +270,11 @@ func (b *batch) mayGetExtraAttempt() bool {
 	return b.kind == model.KindProcess && !b.stage.isUnbounded() && !b.isAtMostOnce() && !b.usedExtraAttempt
 }
 
-// canRetryOnOtherHost reports whether an item of the batch that fails on this worker gets an extra attempt on another host.
+// canRetryOnOtherHost reports whether an item of the batch that fails on this worker gets an extra attempt on another
+// host.
 func (l *Ledger) canRetryOnOtherHost(batch *batch, worker *workers.Worker) bool {
 	at, isOnly := batch.blamedFailure.SoleFailureLocation()
-	failedOnlyHere := batch.blamedFailure == nil || batch.failedOnlyOnFullDisks || isOnly && at.Host == worker.Host
+	failedOnlyHere := batch.blamedFailure == nil || batch.failedOnlyOnFullDisks || (isOnly && at.Host == worker.Host)
 	return batch.mayGetExtraAttempt() && failedOnlyHere && l.hasAlternativeHost(batch, worker.Host)
 }
 
@@ -248,8 +282,12 @@ func (l *Ledger) canRetryOnOtherHost(batch *batch, worker *workers.Worker) bool 
 func (l *Ledger) retryOnOtherHost(batch *batch, worker *workers.Worker, attemptErr attemptError) {
 	batch.usedExtraAttempt = true
 	l.logFailedAttempt(batch, &facts.RangeFailed{
-		Fence: attemptErr.fence.Proto(), Class: model.ClassRetryable, Detail: attemptErr.failure,
-		ItemRetriesExhausted: batch.callRetriesExhausted, HostToAvoid: worker.Host, CallRetries: attemptErr.callRetries,
+		Fence:                attemptErr.fence.Proto(),
+		Class:                model.ClassRetryable,
+		Detail:               attemptErr.failure,
+		ItemRetriesExhausted: batch.callRetriesExhausted,
+		HostToAvoid:          worker.Host,
+		CallRetries:          attemptErr.callRetries,
 	})
 	l.makeBatchReady(batch)
 }

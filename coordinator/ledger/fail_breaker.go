@@ -13,9 +13,12 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// circuitBreaker is a circuit breaker (M. Nygard, Release It!). It pauses a stage whose batches all fail with the same
-// error, for example because a service is down. It then allows one trial batch at a time, at growing intervals,
-// until a trial succeeds.
+// circuitBreaker pauses a stage whose batches all fail with the same error, for example because a service is down (M.
+// Nygard, Release It!).
+//
+// While the breaker is closed, batches run normally and it counts identical failures. When there are enough of them, it
+// opens. It then allows one trial batch after each cooldown, and failures use no attempts. The cooldown doubles after
+// each failed trial, and a success closes the breaker.
 type circuitBreaker struct {
 	errorFingerprint string                   // the error that the failures have in common
 	errorMessage     string                   // the message of the failure that opened the breaker
@@ -27,9 +30,11 @@ type circuitBreaker struct {
 	// trialRootBatch is the number of the original batch from which the last trial came. It is reset to 0 once the
 	// trial's failure is counted.
 	trialRootBatch uint32
-	// isDisabled is set once the longest wait has passed. Failures are then handled as if there were no breaker.
+	// isDisabled is set once the longest cooldown has passed. Failures are then handled as if there were no breaker.
 	isDisabled bool
 }
+
+func (b *circuitBreaker) isClosed() bool { return b.nextTrialAt == 0 }
 
 // addFailedRange counts a range that has failed. If its error differs from the earlier errors, the count starts over.
 func (b *circuitBreaker) addFailedRange(from, to model.Position, fingerprint string) {
@@ -57,49 +62,51 @@ func (b *batch) countsForBreaker() bool {
 	return !b.isRerunForbidden()
 }
 
-// isRetryingDeadLetters reports whether the stage may be running only former dead letters. This is true during the retry
-// of a done job. It is also true during the retry of a failed job, until a batch succeeds.
+// isRetryingDeadLetters reports whether the stage may be running only former dead letters. This is true during the
+// retry of a done job. It is also true during the retry of a failed job, until a batch succeeds.
 func (s *stage) isRetryingDeadLetters() bool {
 	retriedWithoutSuccess := s.durable.BatchCountBeforeRetry > 0 && s.hasNoSuccessThisRun()
-	return s.job.ProgressBeforeRetry != nil || retriedWithoutSuccess && s.job.allowsBadRecords()
+	return s.job.ProgressBeforeRetry != nil || (retriedWithoutSuccess && s.job.allowsBadRecords())
 }
 
-// suggestsBadData reports whether a batch has probably failed because of its own data. This requires that other
-// batches of the stage have succeeded. It also requires one of the following: the failure is permanent, the batch
-// was split from a failed batch, or other batches succeeded while this batch was failing.
+// suggestsBadData reports whether a batch has probably failed because of its own data rather than an outage. That can
+// be assumed only if other batches of the stage have succeeded.
 func (b *batch) suggestsBadData() bool {
 	if b.stage.hasNoSuccessThisRun() {
 		return false
 	}
-	return verdict.PolicyByClass[b.lastErr.class].IsDeterministic || b.inheritedAttempts > 0 || b.stage.lastSuccessAt > b.firstFailedAt
+	isPermanent := verdict.PolicyByClass[b.lastErr.class].IsDeterministic
+	isPartOfFailedBatch := b.inheritedAttempts > 0
+	othersSucceededMeanwhile := b.stage.lastSuccessAt > b.firstFailedAt
+	return isPermanent || isPartOfFailedBatch || othersSucceededMeanwhile
 }
 
-// recordBreakerFailure counts a failure. It opens the breaker after many identical errors, and doubles the wait after a
-// failed trial. If no batch has ever succeeded, it fails the job instead of waiting further.
+// recordBreakerFailure counts a failure. It opens the breaker after many identical errors, and doubles the cooldown
+// after a failed trial. If no batch has ever succeeded, it fails the job instead of waiting further.
 func (l *Ledger) recordBreakerFailure(batch *batch, failure *pb.Failure) {
 	stage := batch.stage
-	breaker := &batch.stage.breaker
+	breaker := &stage.breaker
 	breaker.trialRootBatch = 0
-	if breaker.nextTrialAt == 0 {
+
+	switch {
+	case breaker.isClosed():
 		if batch.suggestsBadData() {
 			return
 		}
 		breaker.addFailedRange(batch.from, batch.to, protocol.Fingerprint(failure))
-	}
-	switch {
-	case breaker.nextTrialAt == 0 && len(breaker.failedRanges.List) < max(l.cfg.IdenticalFailureLimit, stage.leaseCount):
-		return
-	case breaker.nextTrialAt == 0:
+		if len(breaker.failedRanges.List) < max(l.cfg.IdenticalFailureLimit, stage.leaseCount) {
+			return
+		}
 		breaker.cooldown = l.cfg.BackoffMin
 		breaker.errorMessage = batch.lastErr.reason
-	// Ignore this failure, because its attempt started before the breaker opened.
 	case l.now < breaker.nextTrialAt:
+		// This was no trial: the attempt started before the breaker opened.
 		return
 	case breaker.failedTrials >= maxTrialsWithoutSuccess && stage.hasNoSuccessThisRun() && !l.awaitsSecondHost(batch):
 		l.failJobWithNote(batch, note.NoBatchSucceeded.New("detail", ", and all failed with the same error"))
 		return
-	// Only failed batches remain, and they may simply have bad data, so stop waiting for an outage to end.
 	case breaker.cooldown >= l.cfg.MaxBreakerCooldown && stage.freePositions.PositionCount == 0:
+		// Only failed batches remain, and they may simply have bad data, so stop waiting for an outage to end.
 		breaker.isDisabled = true
 		breaker.nextTrialAt = 0
 		return
@@ -107,6 +114,7 @@ func (l *Ledger) recordBreakerFailure(batch *batch, failure *pb.Failure) {
 		breaker.failedTrials++
 		breaker.cooldown = min(2*breaker.cooldown, l.cfg.MaxBreakerCooldown)
 	}
+
 	breaker.nextTrialAt = l.now.Add(breaker.cooldown)
 	l.setJobTimer(stage.job, breaker.nextTrialAt, l.recheckJob)
 }
@@ -114,8 +122,8 @@ func (l *Ledger) recordBreakerFailure(batch *batch, failure *pb.Failure) {
 // maxTrialsWithoutSuccess is how many failed trials are tolerated in a stage in which no batch has succeeded.
 const maxTrialsWithoutSuccess = 1
 
-// mayHaveOnlyBadBatches reports whether the failures so far could come from a bad record in every batch, instead of from an
-// outage. That is assumed if no batch has succeeded and the job allows bad records.
+// mayHaveOnlyBadBatches reports whether the failures so far could come from a bad record in every batch, instead of
+// from an outage. That is assumed if no batch has succeeded and the job allows bad records.
 func (s *stage) mayHaveOnlyBadBatches() bool {
 	return s.durable.BatchCount == 0 && s.job.allowsBadRecords()
 }
@@ -124,28 +132,31 @@ func (s *stage) mayHaveOnlyBadBatches() bool {
 // the other batches wait. They wait only for a limited time, because the trial may hang.
 func (l *Ledger) isBlockedByBreaker(stage *stage) bool {
 	b := &stage.breaker
-	if b.nextTrialAt == 0 {
+	if b.isClosed() {
 		return false
 	}
 	trialRuns := stage.leaseCount > len(stage.duplicateLeases) && l.now < b.trialStartedAt.Add(l.cfg.NoProgressTimeout)
 	return l.now < b.nextTrialAt || trialRuns
 }
 
-// pickBreakerTrialBatch returns the batch that best tests whether an outage is over: a new batch, or else the batch with the
-// fewest failures. If every batch may contain a bad record (see mayHaveOnlyBadBatches), it prefers the halves of the last
-// trial batch.
+// pickBreakerTrialBatch returns the batch that best tests whether an outage is over: a new batch, or else the batch
+// with the fewest failures. If every batch may contain a bad record (see mayHaveOnlyBadBatches), it prefers the halves
+// of the last trial batch.
 func (l *Ledger) pickBreakerTrialBatch(stage *stage, worker *workers.Worker) (best *batch) {
 	canPlace := func(batch *batch) bool {
 		return l.inLeasableRange(batch) && l.checkPlacement(batch, worker).Kind == placement.OK
 	}
+
 	for _, batch := range stage.readyBatches {
 		if stage.mayHaveOnlyBadBatches() && batch.rootBatchNumber() == stage.breaker.trialRootBatch && canPlace(batch) {
 			return batch
 		}
 	}
+
 	if batch, _ := l.cutNewBatch(stage, worker); batch != nil {
 		return batch
 	}
+
 	for _, batch := range stage.readyBatches {
 		if (best == nil || batch.attemptsUsed <= best.attemptsUsed) && canPlace(batch) {
 			best = batch

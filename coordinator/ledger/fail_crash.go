@@ -12,43 +12,51 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// When a worker crashes, any of its batches may be the cause. So each of these batches is isolated: it runs again
-// as the only lease on a worker. Only the crash of an isolated batch counts against its job.
+// When a worker crashes, any of its batches may be the cause. Each of these batches is therefore isolated: it runs
+// again as the only lease on a worker. Only the crash of an isolated batch counts against its job, so a job can't fail
+// because it shared a worker with a faulty one.
+//
+// Isolation needs an empty worker, and streams never end by themselves. This file therefore also evicts streams to
+// empty a worker, and limits how long an isolated batch may keep one.
 
-// maxIsolatedCrashes is the number of crashes at which a job fails. Only crashes of batches that ran alone on their worker
-// count.
+// maxIsolatedCrashes is the number of crashes at which a job fails. Only crashes of batches that ran alone on their
+// worker count.
 const maxIsolatedCrashes = 3
 
 // lossesBeforeIsolation is how many times in a row a batch may lose its worker before the batch must run alone. This
 // catches crashes that are never reported, as when the OS kills the supervisor along with its worker.
 const lossesBeforeIsolation = 5
 
-// isolateCrashedBatch handles a batch that was running when its worker crashed, so that the batch next runs alone. The crash
-// doesn't count as a failed attempt.
+// isolateCrashedBatch handles a batch that was running when its worker crashed, so that the batch next runs alone. The
+// crash doesn't count as a failed attempt.
 func (l *Ledger) isolateCrashedBatch(lease *lease, took time.Duration) {
 	batch := lease.batch
-	job := lease.batch.stage.job
+	job := batch.stage.job
 	l.counters.countFailedAttempt(model.ClassCrashed)
 	job.unloggedSlotTime.Retried += took
 	batch.stage.bottleneckMeter.RecordFailedAttempt(took / time.Duration(max(lease.slots, 1)))
 	l.logFact(&facts.RangeCrashed{Kind: batch.kind, Range: batch.inputRange().Proto(), WasIsolated: lease.hasWorkerToItself})
+
 	batch.needsIsolation = true
 	batch.consecutiveLosses = 0
 	batch.crashCount++
 	if lease.hasWorkerToItself {
 		l.recordFailureBlame(batch, lease.worker, attemptError{class: model.ClassCrashed})
 	}
+
 	if !lease.hasWorkerToItself || job.WorkerCrashCount < maxIsolatedCrashes {
 		l.logFact(&facts.LeaseLost{Job: uint64(job.ID)})
 		l.makeBatchReady(batch)
 		return
 	}
+
 	batch.lastErr = attemptError{class: model.ClassCrashed, worker: lease.worker.ID, attemptNumber: batch.leasesGranted}
 	what := "planning"
 	if stage := batch.stage; stage.plan != nil {
 		what = "stage " + model.StageLabel(job.Plan, stage.index)
 	}
-	l.failJobWithNote(batch, note.WorkerCrashed.New("stage", what, "times", fmt.Sprint(job.WorkerCrashCount), "crash", formatCrash(lease.worker)))
+	times := fmt.Sprint(job.WorkerCrashCount)
+	l.failJobWithNote(batch, note.WorkerCrashed.New("stage", what, "times", times, "crash", formatCrash(lease.worker)))
 }
 
 // formatCrash describes a worker's last crash.
@@ -73,6 +81,7 @@ func (l *Ledger) preemptLongIsolatedLease(worker *workers.Worker) {
 	if lease == nil || lease.isDuplicate || lease.batch.stage.commitsOutput() {
 		return
 	}
+
 	const maxDoublings = 16
 	doublings := min(lease.batch.crashCount, maxDoublings)
 	isTooLong := l.timeWithoutProgress(lease) > l.cfg.NoProgressTimeout<<doublings
@@ -85,21 +94,24 @@ func (l *Ledger) preemptLongIsolatedLease(worker *workers.Worker) {
 	}
 }
 
-// evictStreamsForIsolation empties a worker that is reserved for an isolated batch, by stopping the streams on it. It acts
-// only if nothing but streams runs there. The streams continue from their checkpoints.
+// evictStreamsForIsolation empties a worker that is reserved for an isolated batch, by stopping the streams on it. It
+// acts only if nothing but streams runs there. The streams continue from their checkpoints.
 func (l *Ledger) evictStreamsForIsolation(worker *workers.Worker) {
 	load := l.loadsByWorker[worker]
-	stays := func(lease *lease) bool { return !lease.batch.stage.isUnbounded() || lease.hasWorkerToItself }
-	if !load.isBeingEmptied() || worker.Availability() == workers.Unavailable || slices.ContainsFunc(load.leases, stays) {
+	mustStay := func(lease *lease) bool { return !lease.batch.stage.isUnbounded() || lease.hasWorkerToItself }
+	if !load.isBeingEmptied() || worker.Availability() == workers.Unavailable || slices.ContainsFunc(load.leases, mustStay) {
 		return
 	}
-	waits := func(batch *batch) bool {
+
+	awaitsEmptyWorker := func(batch *batch) bool {
 		return batch.needsIsolation && l.inLeasableRange(batch) && l.checkPlacement(batch, worker).Kind == placement.NeedsIdleWorker
 	}
-	batch := load.reservation.batch.stage.job.findReadyBatch(waits)
+	batch := load.reservation.batch.stage.job.findReadyBatch(awaitsEmptyWorker)
 	if batch == nil {
 		return
 	}
-	l.endMatchingLeases(worker, func(*lease) bool { return true }, func(lease *lease) { l.endLease(lease, endPreempted, "another batch must run alone") })
+
+	everyLease := func(*lease) bool { return true }
+	l.endMatchingLeases(worker, everyLease, func(lease *lease) { l.endLease(lease, endPreempted, "another batch must run alone") })
 	l.grantBatch(batch, worker)
 }

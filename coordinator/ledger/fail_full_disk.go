@@ -14,7 +14,7 @@ import (
 )
 
 // A full disk is never the batch's fault, so the failure costs no attempt. The host is blamed only if the full
-// disk is the worker's own. The stage pauses, and then tries one batch at a time until a batch finds room.
+// disk is the worker's own. The stage pauses, and then tries one batch at a time until one succeeds.
 
 const (
 	// diskSpaceTimeout is how long a batch waits for disk space before its job fails. A stream waits without limit.
@@ -38,11 +38,14 @@ func isSharedDiskFull(f *pb.Failure) bool {
 	return note.StoreFull.Caused(f) || note.OutputFull.Caused(f)
 }
 
-// prefixWorkerName adds the worker's name to an error about the worker's own full disk, unless there is only one worker.
+// prefixWorkerName adds the worker's name to an error about the worker's own full disk, unless there is only one
+// worker.
 func (l *Ledger) prefixWorkerName(e attemptError) attemptError {
-	if oneDisk := l.cfg.InProcessWorker && l.cfg.PlanningWorkerName == ""; oneDisk || e.failure == nil || isSharedDiskFull(e.failure) {
+	hasOneWorker := l.cfg.InProcessWorker && l.cfg.PlanningWorkerName == ""
+	if hasOneWorker || e.failure == nil || isSharedDiskFull(e.failure) {
 		return e
 	}
+
 	e.failure = model.ShallowCopy(e.failure)
 	e.failure.Message = string(e.worker) + ": " + e.failure.Message
 	e.reason = truncatedFailureMessage(e.failure)
@@ -67,17 +70,22 @@ func (l *Ledger) pauseForDiskSpace(batch *batch) {
 	if stage.isUnbounded() {
 		failsAt = model.Never
 	}
+
 	switch {
 	case l.cfg.InProcessWorker:
 		l.failJobForFullDisk(batch, ReasonFailedPermanently)
 	case l.now >= failsAt:
 		l.failJobForFullDisk(batch, fmt.Sprintf("the job has waited %d minutes for room", int(diskSpaceTimeout.Minutes())))
 	default:
-		pause := min(max(l.now.Sub(batch.diskWaitStartedAt)/4, minDiskFullPause), maxDiskFullPause, failsAt.Sub(l.now))
-		stage.diskFullPause = diskFullPause{errorMessage: batch.diskFullErr.reason, nextTrialAt: l.now.Add(pause), jobFailsAt: failsAt}
+		waited := l.now.Sub(batch.diskWaitStartedAt)
+		pause := min(max(waited/4, minDiskFullPause), maxDiskFullPause, failsAt.Sub(l.now))
+		trialAt := l.now.Add(pause)
+		stage.diskFullPause = diskFullPause{errorMessage: batch.diskFullErr.reason, nextTrialAt: trialAt, jobFailsAt: failsAt}
 		l.delayBatch(batch, pause)
-		l.setJobTimer(stage.job, stage.diskFullPause.nextTrialAt, l.recheckJob)
-		l.setJobTimer(stage.job, stage.diskFullPause.nextTrialAt.Add(l.cfg.NoProgressTimeout), l.recheckJob)
+
+		// Other batches may become leasable when the trial is due, and again if the trial runs for too long.
+		l.setJobTimer(stage.job, trialAt, l.recheckJob)
+		l.setJobTimer(stage.job, trialAt.Add(l.cfg.NoProgressTimeout), l.recheckJob)
 	}
 }
 
@@ -89,14 +97,18 @@ func (l *Ledger) failJobForFullDisk(batch *batch, reason string) {
 	l.failJobWithReason(batch, reason)
 }
 
-// checkDiskFullPause returns the reason if a stage is waiting for disk space, and placement.OK otherwise. While one batch
-// is tried, the other batches wait. They wait only for a limited time, because that batch may run long.
+// checkDiskFullPause returns the reason if a stage is waiting for disk space, and placement.OK otherwise. While one
+// batch is tried, the other batches wait. They wait only for a limited time, because that batch may run long.
 func (l *Ledger) checkDiskFullPause(stage *stage) placement.Reason {
 	pause := &stage.diskFullPause
-	isTrying := stage.leasedBatchCount() > 0 && l.now < pause.nextTrialAt.Add(l.cfg.NoProgressTimeout)
-	if pause.nextTrialAt == 0 || l.now >= pause.nextTrialAt && !isTrying {
+	if pause.nextTrialAt == 0 {
 		return placement.Reason{}
 	}
+	trialRuns := stage.leasedBatchCount() > 0 && l.now < pause.nextTrialAt.Add(l.cfg.NoProgressTimeout)
+	if l.now >= pause.nextTrialAt && !trialRuns {
+		return placement.Reason{}
+	}
+
 	r := placement.Reason{Kind: placement.AwaitsDiskSpace, Detail: pause.errorMessage}
 	if pause.jobFailsAt != model.Never {
 		r.TimeLeft = max(pause.jobFailsAt.Sub(l.now), time.Second)

@@ -11,14 +11,18 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
-// ineligibility keeps a worker from a batch or a stage, because it lacks a file, a program or room. The pause of a stream's
-// failed executor is an ineligibility too.
+// Some failures show only that one worker lacks something: a program, an input file or disk space. The ledger then
+// marks that worker as ineligible for the stage or the batch, and tries the other workers. If none is left, the batch
+// waits for disk space or for a pool to start a suitable worker, or else its job fails.
+
+// ineligibility excludes a worker from a batch or a stage. The cooldown of a stream's failed executor is an
+// ineligibility too.
 type ineligibility struct {
 	worker model.WorkerID
 	host   string
 	// pool is the worker's pool, or nil. The pool's other workers may have the same ineligibility.
 	pool *pool
-	// An ineligibility lasts from since to until. If until is Never, it ends with the worker's process of this incarnation.
+	// If expiresAt is Never, the ineligibility lasts until the worker restarts with another incarnation.
 	startedAt, expiresAt model.Time
 	incarnation          uint64
 	class                model.OutcomeClass // the class of the failure that has shown the ineligibility
@@ -53,13 +57,22 @@ func (list *ineligibilityList) put(entry ineligibility) {
 	*list = append(slices.DeleteFunc(*list, func(old ineligibility) bool { return old.worker == entry.worker }), entry)
 }
 
-// recordIneligibility keeps a worker from a batch or its stage, if the failure shows that the worker lacks something.
+// recordIneligibility excludes a worker from a batch or its stage, if the failure shows that the worker lacks
+// something.
 func (l *Ledger) recordIneligibility(batch *batch, worker *workers.Worker, attemptErr attemptError) {
 	stage := batch.stage
 	entry := ineligibility{
-		worker: worker.ID, host: worker.Host, pool: l.workerPool(worker), startedAt: l.now, expiresAt: model.Never,
-		incarnation: worker.Incarnation, class: attemptErr.class, reason: attemptErr.reason, causes: attemptErr.failure.GetNotes(),
+		worker:      worker.ID,
+		host:        worker.Host,
+		pool:        l.workerPool(worker),
+		startedAt:   l.now,
+		expiresAt:   model.Never,
+		incarnation: worker.Incarnation,
+		class:       attemptErr.class,
+		reason:      attemptErr.reason,
+		causes:      attemptErr.failure.GetNotes(),
 	}
+
 	switch attemptErr.class {
 	case model.ClassIneligible:
 		stage.ineligibilities.put(entry)
@@ -72,8 +85,8 @@ func (l *Ledger) recordIneligibility(batch *batch, worker *workers.Worker, attem
 	}
 }
 
-// recheckAllEligibility applies failOrPauseIfIneligible to all jobs in which a worker may lack something. Call it when a worker or a pool is
-// no longer available.
+// recheckAllEligibility applies failOrPauseIfIneligible to all jobs in which a worker may lack something. Call it when
+// a worker or a pool is no longer available.
 func (l *Ledger) recheckAllEligibility() {
 	for _, id := range slices.Sorted(maps.Keys(l.jobsWithFailures)) {
 		for _, stage := range l.liveJobs[id].openStages {
@@ -89,30 +102,36 @@ func (l *Ledger) recheckStageEligibility(stage *stage) {
 	}
 }
 
-// failOrPauseIfIneligible handles a waiting batch for which every possible worker lacks something. If one of them lacks only room,
-// the batch waits for that. Otherwise the job fails.
+// failOrPauseIfIneligible handles a waiting batch for which every possible worker lacks something. If one of them lacks
+// only disk space, the batch waits for that. Otherwise the job fails.
 func (l *Ledger) failOrPauseIfIneligible(batch *batch) {
-	if !batch.isPending() || len(batch.ineligibilities)+len(batch.stage.ineligibilities) == 0 || l.hasCandidateWorker(batch) {
+	hasIneligibleWorkers := len(batch.ineligibilities)+len(batch.stage.ineligibilities) > 0
+	if !batch.isPending() || !hasIneligibleWorkers || l.hasCandidateWorker(batch) {
 		return
 	}
+
 	isDiskFull := func(x ineligibility) bool { return x.class == model.ClassDiskFull }
-	switch {
-	case !slices.ContainsFunc(batch.ineligibilities, isDiskFull):
+	if !slices.ContainsFunc(batch.ineligibilities, isDiskFull) {
 		if l.firstEligiblePool(batch) == nil {
 			l.failJobForNoEligibleWorker(batch)
 		}
-	case !l.awaitsSecondHost(batch):
-		batch.ineligibilities = slices.DeleteFunc(batch.ineligibilities, isDiskFull)
-		l.needsFleetPass = true
-		if batch.diskFullErr.class == model.ClassDiskFull {
-			l.pauseForDiskSpace(batch)
-		}
-		l.failOrPauseIfIneligible(batch) // check again: the workers that lacked room may have left
+		return
 	}
+	if l.awaitsSecondHost(batch) {
+		return
+	}
+
+	// Space may be freed, so make the workers with full disks eligible again, and retry them after a pause.
+	batch.ineligibilities = slices.DeleteFunc(batch.ineligibilities, isDiskFull)
+	l.needsFleetPass = true
+	if batch.diskFullErr.class == model.ClassDiskFull {
+		l.pauseForDiskSpace(batch)
+	}
+	l.failOrPauseIfIneligible(batch) // check again, because those workers may have left
 }
 
-// hasCandidateWorker reports whether any worker could run the batch, even one that is disconnected. A worker whose disk was too
-// full for the batch doesn't count.
+// hasCandidateWorker reports whether any worker could run the batch, even one that is disconnected. A worker whose disk
+// was too full for the batch doesn't count.
 func (l *Ledger) hasCandidateWorker(batch *batch) bool {
 	return l.fleet.AnyWorker(func(worker *workers.Worker) bool {
 		willAttach := l.isStartingHost(worker) && !batch.stage.group.isForPlanningWorker
@@ -137,6 +156,7 @@ func (l *Ledger) failJobForNoEligibleWorker(batch *batch) {
 		l.failJobWithReason(batch, ReasonFailedPermanently)
 		return
 	}
+
 	cause := note.NoEligibleWorker.New("reasons", formatIneligibleWorkers(l.ineligibleWorkers(batch)))
 	first := slices.Concat(batch.ineligibilities, batch.stage.ineligibilities)[0]
 	l.failJobWithReason(batch, cause.Text, append([]*pb.Note{cause}, first.causes...)...)

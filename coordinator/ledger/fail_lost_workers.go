@@ -11,16 +11,23 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
-// A lost machine is not the fault of its batches, and costs them no attempt. But a batch may be taking its workers down.
-// So it runs alone after lossesBeforeIsolation losses in a row, and is given up after Config.MaxConsecutiveLosses.
+// A lost machine is normally not the fault of its batches, so it costs them no attempt. However, a batch may be what
+// takes its workers down. It therefore runs alone after lossesBeforeIsolation losses in a row, and is given up after
+// Config.MaxConsecutiveLosses.
 
 // failRepeatedlyLostItem treats an invocation or a call that keeps losing its worker as if it had failed.
 func (l *Ledger) failRepeatedlyLostItem(batch *batch) {
-	failure := &pb.Failure{Message: formatLostBatchReason(batch), ExitStatus: -1, FailedInvocation: batch.stage.plan.GetInvocations() != nil}
+	failure := &pb.Failure{
+		Message:          formatLostBatchReason(batch),
+		ExitStatus:       -1,
+		FailedInvocation: batch.stage.plan.GetInvocations() != nil,
+	}
+	// If an earlier failure has identified the record, keep that, but give the losses as the reason.
 	failure.BadRecords = model.ShallowCopy(cmp.Or(batch.lastErr.failure, failure)).BadRecords
 	for _, bad := range failure.BadRecords {
 		bad.Reason = failure.Message
 	}
+
 	batch.lastErr = attemptError{class: model.ClassRetryable, failure: failure, reason: failure.Message, attemptNumber: batch.leasesGranted}
 	batch.callRetriesExhausted = true
 	batch.rerunForbidden = true
@@ -30,21 +37,22 @@ func (l *Ledger) failRepeatedlyLostItem(batch *batch) {
 	l.applyVerdict(batch, l.buildFailedBatch(batch).DecideAfterLastCall())
 }
 
-// failJobAfterOtherBatches fails a job for a batch that keeps losing its worker, once the stage's other batches have finished.
-// It doesn't wait if several batches do the same, because each costs many workers.
+// failJobAfterOtherBatches fails a job for a batch that keeps losing its worker, once the stage's other batches have
+// finished. It doesn't wait if several batches do the same, because each costs many workers.
 func (l *Ledger) failJobAfterOtherBatches(lostBatch *batch) {
 	stage := lostBatch.stage
-	_, _, hasOthers := l.firstFreeRange(stage)
+	_, _, hasOtherWork := l.firstFreeRange(stage)
 	exhaustedBatches := 0
 	for _, span := range stage.batches.List {
 		switch batch := span.Value; {
 		case batch.isRerunForbidden():
 			exhaustedBatches++
 		case batch.phase == batchLeased, batch.isPending() && l.inLeasableRange(batch):
-			hasOthers = true
+			hasOtherWork = true
 		}
 	}
-	if hasOthers && exhaustedBatches < l.cfg.IdenticalFailureLimit {
+
+	if hasOtherWork && exhaustedBatches < l.cfg.IdenticalFailureLimit {
 		l.delayBatch(lostBatch, time.Second)
 		return
 	}
@@ -52,9 +60,11 @@ func (l *Ledger) failJobAfterOtherBatches(lostBatch *batch) {
 }
 
 func formatLostBatchReason(batch *batch) string {
+	times := placement.FormatCount(int(batch.consecutiveLosses), "time", "times")
+	// If the worker itself reported the loss, then only the output was lost.
 	if isReported := batch.lastErr.fence != (model.Fence{}); isReported {
-		return fmt.Sprintf("a batch's output was lost %s in a row", placement.FormatCount(int(batch.consecutiveLosses), "time", "times"))
+		return fmt.Sprintf("a batch's output was lost %s in a row", times)
 	}
-	return fmt.Sprintf("a batch was lost with its worker %s in a row (the last was %s, which died or stopped responding); the batch may be taking workers down",
-		placement.FormatCount(int(batch.consecutiveLosses), "time", "times"), batch.lastErr.worker)
+	return fmt.Sprintf("a batch was lost with its worker %s in a row (the last was %s, which died or stopped responding); "+
+		"the batch may be taking workers down", times, batch.lastErr.worker)
 }

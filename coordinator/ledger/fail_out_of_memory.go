@@ -14,10 +14,12 @@ import (
 // different sizes, because a worker's default limit depends on the memory that was free when it started.
 const largerMemoryFactor = 1.5
 
-// wholeWorkerMemoryBytes returns the bytes that a batch can use if it has all of a worker's slots that streams leave.
+// wholeWorkerMemoryBytes returns the memory that a batch can use if it has all of a worker's slots, except those of
+// stream drivers.
 func (l *Ledger) wholeWorkerMemoryBytes(batch *batch, worker *workers.Worker) int64 {
 	usable := needs.UsableMemory(worker.MemoryBytes, batch.stage.job.Settings.Limits)
-	return usable / int64(max(worker.Slots, 1)) * int64(l.nonDriverSlots(worker))
+	bytesPerSlot := usable / int64(max(worker.Slots, 1))
+	return bytesPerSlot * int64(l.nonDriverSlots(worker))
 }
 
 // hasClearlyMoreMemory reports whether a worker offers a batch clearly more memory than the batch has run out of.

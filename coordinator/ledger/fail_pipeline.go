@@ -13,21 +13,22 @@ import (
 // that a retry of the job doesn't have to repeat those batches. If the pipeline ends in a LIMIT, the records
 // before the failure keep flowing, because they may be enough to satisfy the LIMIT.
 
-// pendingFailureTimeout limits how long a failed job stays alive so that the running batches of earlier stages can finish.
+// pendingFailureTimeout limits how long a failed job stays alive so that the running batches of earlier stages can
+// finish.
 const pendingFailureTimeout = time.Minute
 
 // pendingFailure is a failure that has not ended its job yet.
 type pendingFailure struct {
 	model.Range
-	fault            *facts.JobFailure
+	failure          *facts.JobFailure
 	precedesRowLimit bool // a later stage has a LIMIT, which may be reached without the failed range
 }
 
 // blocksNewLeases reports whether the failure stops all new leases. The receiver may be nil.
 func (f *pendingFailure) blocksNewLeases() bool { return f != nil && !f.precedesRowLimit }
 
-// lastAllowedPosition returns the last position of a stage that may still be processed despite the failure, or -1 if there
-// is none. The receiver may be nil.
+// lastAllowedPosition returns the last position of a stage that may still be processed despite the failure, or -1 if
+// there is none. The receiver may be nil.
 func (f *pendingFailure) lastAllowedPosition(stageIndex int) model.Position {
 	switch {
 	case f == nil || stageIndex > f.Stage:
@@ -38,45 +39,64 @@ func (f *pendingFailure) lastAllowedPosition(stageIndex int) model.Position {
 	return -1
 }
 
-// failJobAtBatch fails a job because of a failed batch. In a pipeline, the job may end only later, when the earlier stages
-// have finished their running batches.
-func (l *Ledger) failJobAtBatch(batch *batch, fault *facts.JobFailure) {
+// failJobAtBatch fails a job because of a failed batch. In a pipeline, the job may end only later, when the earlier
+// stages have finished their running batches.
+func (l *Ledger) failJobAtBatch(batch *batch, failure *facts.JobFailure) {
 	stage := batch.stage
-	job := batch.stage.job
+	job := stage.job
 	r := batch.inputRange()
-	if isFirst := !job.pendingFailure.blocksNewLeases() && r.From <= job.pendingFailure.lastAllowedPosition(r.Stage); isFirst {
+
+	// An earlier failure stays in effect, unless it may still be avoided and this one comes before it.
+	takesPrecedence := !job.pendingFailure.blocksNewLeases() && r.From <= job.pendingFailure.lastAllowedPosition(r.Stage)
+	if takesPrecedence {
 		precedesRowLimit := stage.plan.GetFeeds() && job.StagePlan(job.LastPipelineStage(stage.index)).PrefixLimit != nil
-		if waits := stage.readsPipelineQueue() && job.hasLeasesBeforeStage(stage.index); !waits && !precedesRowLimit {
-			l.endJob(job, state.PhaseFailed, fault)
+		awaitsEarlierStages := stage.readsPipelineQueue() && job.hasLeasesBeforeStage(stage.index)
+		if !awaitsEarlierStages && !precedesRowLimit {
+			l.endJob(job, state.PhaseFailed, failure)
 			return
 		}
-		job.pendingFailure = &pendingFailure{r, fault, precedesRowLimit}
+		job.pendingFailure = &pendingFailure{Range: r, failure: failure, precedesRowLimit: precedesRowLimit}
 		if !precedesRowLimit {
 			l.scheduleJobFailure(job, pendingFailureTimeout)
 		}
 	}
+
 	l.cancelRange(stage, r.From, r.To, "the job fails")
 	l.requeueJob(job)
 }
 
 // resolvePendingFailure ends a job that has a pending failure, once there are no more batches to wait for.
 func (l *Ledger) resolvePendingFailure(job *job) {
-	switch pending := job.pendingFailure; {
-	case pending == nil:
-	case pending.precedesRowLimit && job.Stages[pending.Stage].IsComplete():
+	pending := job.pendingFailure
+	if pending == nil {
+		return
+	}
+
+	// Without a LIMIT, the job is certain to fail, and waits only for the running batches of earlier stages.
+	if !pending.precedesRowLimit {
+		if !job.hasLeasesBeforeStage(pending.Stage) {
+			l.scheduleJobFailure(job, 0)
+		}
+		return
+	}
+
+	switch {
+	case job.Stages[pending.Stage].IsComplete():
+		// The LIMIT was reached without the failed range.
 		job.pendingFailure = nil
-	case pending.precedesRowLimit && !slices.ContainsFunc(job.openStages, l.mayStillSucceed), pending.blocksNewLeases() && !job.hasLeasesBeforeStage(pending.Stage):
+	case !slices.ContainsFunc(job.openStages, l.mayStillSucceed):
+		// Everything before the failure has been processed, and it didn't satisfy the LIMIT.
 		l.scheduleJobFailure(job, 0)
 	}
 }
 
-// scheduleJobFailure schedules the end of a job that has a pending failure. When the delay has passed, the job ends, unless
-// the failure was replaced or cleared in the meantime.
+// scheduleJobFailure schedules the end of a job that has a pending failure. When the delay has passed, the job ends,
+// unless the failure was replaced or cleared in the meantime.
 func (l *Ledger) scheduleJobFailure(failed *job, delay time.Duration) {
 	pending := failed.pendingFailure
 	l.setJobTimer(failed, l.now.Add(delay), func(job *job) {
 		if job.pendingFailure == pending {
-			l.endJob(job, state.PhaseFailed, pending.fault)
+			l.endJob(job, state.PhaseFailed, pending.failure)
 		}
 	})
 }

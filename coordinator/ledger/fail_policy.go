@@ -17,6 +17,18 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
+// This file is the entry point for a failed attempt. handleFailedAttempt takes these steps:
+//
+//  1. It updates the metrics and the batch's history. A failed program invocation without a retry left leaves
+//     this path, and continues in fail_program_invocations.go.
+//  2. It records which host may be to blame (fail_blame.go), and whether the failure suggests an outage
+//     (fail_breaker.go).
+//  3. It logs the failure, asks package verdict whether to retry, split or give up the batch, and applies that
+//     verdict (fail_verdict.go). If the job must fail, fail_job_error.go builds its error.
+//
+// A failure's class, such as ClassDiskFull, selects a row of verdict.PolicyByClass. ClassExpired is a loss: the lease
+// or its output was lost, rather than the batch having failed.
+
 // attemptError describes a failed attempt.
 type attemptError struct {
 	class         model.OutcomeClass
@@ -40,30 +52,36 @@ func truncatedFailureMessage(f *pb.Failure) string {
 // handleFailedAttempt records a failed attempt and its slot time, and decides what happens to its batch.
 func (l *Ledger) handleFailedAttempt(lease *lease, attemptErr attemptError, took time.Duration) {
 	batch := lease.batch
-	stage := lease.batch.stage
-	policy := verdict.PolicyByClass[attemptErr.class]
+	stage := batch.stage
 	if l.liveJobs[stage.job.ID] != stage.job || lease.isDuplicate {
 		return
 	}
-	if timePerSlot := took / time.Duration(max(lease.slots, 1)); attemptErr.class == model.ClassDiskFull {
+
+	attemptErr.worker = lease.worker.ID
+	attemptErr.attemptNumber = batch.leasesGranted
+	policy := verdict.PolicyByClass[attemptErr.class]
+	timePerSlot := took / time.Duration(max(lease.slots, 1))
+	if attemptErr.class == model.ClassDiskFull {
 		stage.bottleneckMeter.RecordDiskFull(timePerSlot, truncatedFailureMessage(attemptErr.failure))
 	} else {
 		stage.bottleneckMeter.RecordFailedAttempt(timePerSlot)
 	}
-	attemptErr.worker = lease.worker.ID
-	attemptErr.attemptNumber = batch.leasesGranted
+
 	isLoss := attemptErr.class == model.ClassExpired
 	// A job that the planner refuses, as for a typo in its query, says nothing about the cluster's health.
 	isRefusal := batch.kind == model.KindPlan && attemptErr.class == model.ClassFatal
 	if !isLoss && !isRefusal {
 		l.fleet.RecordFailure(lease.worker)
 	}
+
 	isInvocation := batch.kind == model.KindProcess && batch.isInvocationFailure(attemptErr)
 	if isInvocation && !batch.shouldRetryInvocation(attemptErr.class) {
 		stage.job.unloggedSlotTime.Retried += took
 		l.handleFinalInvocationFailure(batch, lease.worker, attemptErr)
+		l.requeueJob(stage.job)
 		return
 	}
+
 	if !isRefusal {
 		l.counters.countFailedAttempt(attemptErr.class)
 	}
@@ -73,20 +91,27 @@ func (l *Ledger) handleFailedAttempt(lease *lease, attemptErr attemptError, took
 	l.updateAttemptHistory(batch, attemptErr)
 	if isLoss {
 		l.logFact(&facts.LeaseLost{Job: uint64(stage.job.ID)})
-		l.emit(ReportLostBatch{stage.job.ID, batch.number, attemptErr.attemptNumber, attemptErr.worker, attemptErr.reason})
+		l.emit(ReportLostBatch{
+			Job:     stage.job.ID,
+			Batch:   batch.number,
+			Attempt: attemptErr.attemptNumber,
+			Worker:  attemptErr.worker,
+			Reason:  attemptErr.reason,
+		})
 	} else {
 		l.recordFailureBlame(batch, lease.worker, attemptErr)
 	}
+
 	countsForBreaker := policy.MayBeOutage && !isInvocation && batch.countsForBreaker()
-	kind := batch.kind
+	kindBeforeVerdict := batch.kind
 	if countsForBreaker {
 		l.recordBreakerFailure(batch, attemptErr.failure)
 	}
 	switch {
-	// Don't log a failure from a full disk, because the log may be on that same disk.
 	case attemptErr.class == model.ClassDiskFull:
+		// Don't log this failure, because the log may be on the same full disk.
 		l.applyVerdict(batch, l.buildFailedBatch(batch).DecideAfterFailure(attemptErr.class))
-	case !countsForBreaker || stage.breaker.nextTrialAt == 0:
+	case !countsForBreaker || stage.breaker.isClosed():
 		l.logFailedAttempt(batch, &facts.RangeFailed{
 			Fence:       attemptErr.fence.Proto(),
 			Class:       attemptErr.class,
@@ -95,15 +120,15 @@ func (l *Ledger) handleFailedAttempt(lease *lease, attemptErr attemptError, took
 			CallRetries: attemptErr.callRetries,
 		})
 		l.applyVerdict(batch, l.buildFailedBatch(batch).DecideAfterFailure(attemptErr.class))
-	// The breaker is open, so retry the batch without spending an attempt. The phase is checked because the
-	// breaker may have failed the job.
 	case batch.phase == batchUndecided:
+		// The breaker is open and has not failed the job, so retry the batch without using an attempt.
 		l.makeBatchReady(batch)
 	}
+
 	if attemptErr.class == model.ClassIneligible {
 		l.recheckStageEligibility(stage)
 	}
-	if batch.kind == model.KindBisect && kind != model.KindBisect {
+	if batch.kind == model.KindBisect && kindBeforeVerdict != model.KindBisect {
 		stage.job.unloggedSlotTime.Bisected += took
 	} else {
 		stage.job.unloggedSlotTime.Retried += took
@@ -111,46 +136,55 @@ func (l *Ledger) handleFailedAttempt(lease *lease, attemptErr attemptError, took
 	l.requeueJob(stage.job)
 }
 
-// updateAttemptHistory adds a failed attempt to the batch's history.
+// updateAttemptHistory adds a failed attempt to the batch's history. It also decides which error the batch keeps as
+// lastErr, because the latest error is not always the most informative one.
 func (l *Ledger) updateAttemptHistory(batch *batch, attemptErr attemptError) {
 	policy := verdict.PolicyByClass[attemptErr.class]
+	isDiskFull := attemptErr.class == model.ClassDiskFull
+	isWorkerSpecific := model.IsWorkerSpecificFailure(attemptErr.class)
+
 	// The only allowed attempt is not used up if the worker couldn't even start the program.
-	batch.rerunForbidden = batch.rerunForbidden || batch.isAtMostOnce() && !model.IsWorkerSpecificFailure(attemptErr.class)
+	if batch.isAtMostOnce() && !isWorkerSpecific {
+		batch.rerunForbidden = true
+	}
 	if attemptErr.class == model.ClassExpired {
 		batch.consecutiveLosses++
 		batch.needsIsolation = batch.needsIsolation || batch.consecutiveLosses >= lossesBeforeIsolation
-	} else if attemptErr.class != model.ClassDiskFull { // the worker survived, so reset the count of losses
+	} else if !isDiskFull { // the worker survived, so reset the count of losses
 		batch.consecutiveLosses = 0
 		batch.needsIsolation = false
 	}
+
 	switch {
 	case policy.FailsJob:
 		batch.lastErr = attemptErr
-	// A full disk says nothing about the batch, so keep the batch's earlier error.
-	case attemptErr.class == model.ClassDiskFull:
+	case isDiskFull:
+		// A full disk says nothing about the batch, so keep the batch's earlier error.
 		batch.diskFullErr = l.prefixWorkerName(attemptErr)
 		if note.StoreFull.Caused(attemptErr.failure) {
 			l.markStoreFull()
 		}
-	// Prefer the processing error that started the search for the bad record, unless the job is about to fail because
-	// the search cannot read its input.
 	case model.IsBadRecordSearch(batch.kind):
+		// Prefer the processing error that started the search for the bad record, unless the job is about to fail
+		// because the search cannot read its input.
 		failsJob := batch.attemptsUsed+1 >= l.attemptLimitFor(batch).maxAttempts && !batch.mayBeBeyondRowLimit()
-		if model.ShouldReplaceFailure(batch.lastErr.class, policy.UsesAttempt) || failsJob && attemptErr.class == model.ClassUnavailable {
+		failsJobByOutage := failsJob && attemptErr.class == model.ClassUnavailable
+		if model.ShouldReplaceFailure(batch.lastErr.class, policy.UsesAttempt) || failsJobByOutage {
 			batch.lastErr = attemptErr
 		}
-	// Keep the details of the earlier error, because they name the bad record.
 	case batch.isIndivisible && attemptErr.class != model.ClassUnavailable:
+		// Keep the details of the earlier error, because they name the bad record.
 		attemptErr.failure = batch.lastErr.failure
 		attemptErr.attemptNumber = batch.lastErr.attemptNumber
 		batch.lastErr = attemptErr
 	default:
 		batch.lastErr = attemptErr
 	}
-	if attemptErr.class != model.ClassDiskFull {
+
+	if !isDiskFull {
 		batch.firstFailedAt = cmp.Or(batch.firstFailedAt, l.now)
 	}
-	if attemptErr.class != model.ClassDiskFull && !model.IsWorkerSpecificFailure(attemptErr.class) {
+	if !isDiskFull && !isWorkerSpecific {
 		batch.diskFullErr = attemptError{}
 	}
 }
@@ -182,18 +216,19 @@ const ReasonFailedPermanently = "a batch failed permanently"
 const retryBudgetExhaustedSuffix = ", and the job has used up its retry budget"
 
 func attemptsExhaustedMessage(batch *batch) string {
-	times := ""
-	if batch.attemptsUsed > 1 {
-		times = fmt.Sprintf(" %d times", batch.attemptsUsed)
-	}
 	if batch.lastErr.class == model.ClassExpired && batch.consecutiveLosses > 0 {
 		return formatLostBatchReason(batch)
 	}
+
+	message := "a batch failed"
+	if batch.attemptsUsed > 1 {
+		message += fmt.Sprintf(" %d times", batch.attemptsUsed)
+	}
 	// No worker has reported this timeout: the ledger itself stopped the attempt.
 	if batch.lastErr.class == model.ClassKilledTime && batch.lastErr.failure == nil && batch.lastErr.reason != "" {
-		times += ": " + batch.lastErr.reason
+		message += ": " + batch.lastErr.reason
 	}
-	return "a batch failed" + times
+	return message
 }
 
 // failJobWithNote is like failJobWithReason, but takes the reason as a note.
@@ -201,16 +236,17 @@ func (l *Ledger) failJobWithNote(batch *batch, cause *pb.Note) {
 	l.failJobWithReason(batch, cause.Text, cause)
 }
 
-// failJobWithReason fails a job because of a failed batch. If the job may reach its LIMIT without that batch, the batch is
-// parked instead, and the job continues.
+// failJobWithReason fails a job because of a failed batch. If the job may reach its LIMIT without that batch, the batch
+// is parked instead, and the job continues.
 func (l *Ledger) failJobWithReason(batch *batch, reason string, causes ...*pb.Note) {
 	if batch.mayBeBeyondRowLimit() {
 		l.parkBatch(batch, batchParked)
 		return
 	}
+
 	stage := batch.stage
 	lastErr := &batch.lastErr
-	fault := &facts.JobFailure{
+	failure := &facts.JobFailure{
 		Class:            lastErr.class,
 		Reason:           reason,
 		ReasonNotes:      causes,
@@ -219,22 +255,24 @@ func (l *Ledger) failJobWithReason(batch *batch, reason string, causes ...*pb.No
 	}
 	// The job has no retries, so don't report that its retries are used up. The extra call was not a retry.
 	if batch.callRetriesExhausted && stage.callPlan().GetRetries() == 0 {
-		fault.RetriesExhausted = false
+		failure.RetriesExhausted = false
 	}
-	batch.fillFailureDetails(fault)
+	batch.fillFailureDetails(failure)
+
 	if first := l.firstLoggedFailure(batch); first != nil {
-		fault.Class = first.Class
-		fault.Detail = first.Detail
-		fault.Attempt = 1
+		failure.Class = first.Class
+		failure.Detail = first.Detail
+		failure.Attempt = 1
 	}
-	fault.Detail = l.annotateWithTriedHosts(batch, fault.Detail)
-	l.failJobAtBatch(batch, fault)
+	failure.Detail = l.annotateWithTriedHosts(batch, failure.Detail)
+	l.failJobAtBatch(batch, failure)
 }
 
-// annotateWithTriedHosts takes a batch's final error, which may be nil. If only one of several hosts has seen the batch fail,
-// it returns a copy that names that host. An error that cannot be the data's fault names every host that was tried.
+// annotateWithTriedHosts returns a batch's final error, which may be nil, with the hosts that may have caused it. It
+// names the host if the batch has failed on only one. After an outage, it names every host that was tried.
 func (l *Ledger) annotateWithTriedHosts(batch *batch, failure *pb.Failure) *pb.Failure {
-	if hosts := batch.blamedFailure.FailedHosts(); failure != nil && len(hosts) > 1 && batch.lastErr.class == model.ClassUnavailable {
+	hosts := batch.blamedFailure.FailedHosts()
+	if failure != nil && len(hosts) > 1 && batch.lastErr.class == model.ClassUnavailable {
 		failure = model.ShallowCopy(failure)
 		failure.Message += " (tried on hosts " + strings.Join(hosts, ", ") + ")"
 		return failure
@@ -244,26 +282,28 @@ func (l *Ledger) annotateWithTriedHosts(batch *batch, failure *pb.Failure) *pb.F
 	if !isOnly || batch.lastErr.class == model.ClassDiskFull {
 		return failure
 	}
-	isOfHost := verdict.PolicyByClass[batch.lastErr.class].HostBlameReason != "" || batch.isInvocationFailure(batch.lastErr)
-	if worker := l.fleet.Get(at.Worker); worker != nil && isOfHost {
+	mayBeHostsFault := verdict.PolicyByClass[batch.lastErr.class].HostBlameReason != "" || batch.isInvocationFailure(batch.lastErr)
+	if worker := l.fleet.Get(at.Worker); worker != nil && mayBeHostsFault {
 		return l.annotateWithHost(failure, worker)
 	}
 	return failure
 }
 
-// annotateWithHost returns a copy of a failure that names the worker's host, if the cluster may have others. The failure may be
-// nil.
+// annotateWithHost returns a copy of a failure that names the worker's host, if the cluster may have others. The
+// failure may be nil.
 func (l *Ledger) annotateWithHost(failure *pb.Failure, worker *workers.Worker) *pb.Failure {
 	suffix := " (on host " + worker.Host + ")"
 	if failure == nil || worker.Host == "" || strings.HasSuffix(failure.Message, suffix) {
 		return failure
 	}
+
 	isElsewhere := func(other *workers.Worker) bool {
 		return other.IsAttached && other.Host != "" && other.Host != worker.Host
 	}
 	if l.workerPool(worker) == nil && !l.fleet.AnyWorker(isElsewhere) && !l.fleet.AnyWorker(l.isStartingHost) {
 		return failure
 	}
+
 	failure = model.ShallowCopy(failure)
 	failure.Message += suffix
 	for _, bad := range failure.BadRecords {
@@ -276,47 +316,53 @@ func (l *Ledger) annotateWithHost(failure *pb.Failure, worker *workers.Worker) *
 // ones. It returns nil if there is none, or if the last error says more.
 func (l *Ledger) firstLoggedFailure(batch *batch) *state.RangeFailure {
 	span := batch.stage.durable.FailedRanges.FindExact(batch.from, batch.to)
-	// Errors of these classes are already quoted in the job's reason, by failJobForNoEligibleWorker.
-	inReason := func(c model.OutcomeClass) bool { return model.IsWorkerSpecificFailure(c) && !l.cfg.InProcessWorker }
+	if span == nil || span.Value.Detail == nil {
+		return nil
+	}
+
+	isQuotedInReason := func(c model.OutcomeClass) bool { return model.IsWorkerSpecificFailure(c) && !l.cfg.InProcessWorker }
 	switch last := batch.lastErr.class; {
-	case span == nil || span.Value.Detail == nil:
+	case verdict.PolicyByClass[last].FailsJob, last == model.ClassCrashed, batch.isIndivisible:
+		// The last error is final, or names the bad record.
 		return nil
-	case verdict.PolicyByClass[last].FailsJob || last == model.ClassCrashed || batch.isIndivisible: // the last error is final, or names the bad record
-		return nil
-	// The last error is the real cause: without the outage or the full disk, the job might have continued.
 	case last == model.ClassUnavailable, last == model.ClassDiskFull:
+		// The last error is the real cause: without the outage or the full disk, the job might have continued.
 		return nil
-	case inReason(last) || inReason(span.Value.Class):
+	case isQuotedInReason(last) || isQuotedInReason(span.Value.Class):
+		// failJobForNoEligibleWorker has already put the error into the job's reason.
 		return nil
 	}
 	return &span.Value
 }
 
-// mayBeBeyondRowLimit reports whether the job may be able to finish without this batch, because earlier batches may satisfy
-// its LIMIT.
+// mayBeBeyondRowLimit reports whether the job may be able to finish without this batch, because earlier batches may
+// satisfy its LIMIT.
 func (b *batch) mayBeBeyondRowLimit() bool {
 	return b.stage.hasRowLimit() && b.from > b.stage.durable.DonePrefixEnd
 }
 
 // unparkNeededBatch retries a failed batch that was parked, once it turns out that the job's LIMIT needs the batch.
 func (l *Ledger) unparkNeededBatch(stage *stage) {
-	if i := stage.batches.FirstEndingAfter(stage.durable.DonePrefixEnd); i < len(stage.batches.List) {
-		if batch := stage.batches.List[i].Value; batch.phase == batchParked && batch.from == stage.durable.DonePrefixEnd {
-			l.makeBatchReady(batch)
-			l.failOrPauseIfIneligible(batch)
-		}
+	neededAt := stage.durable.DonePrefixEnd
+	i := stage.batches.FirstEndingAfter(neededAt)
+	if i >= len(stage.batches.List) {
+		return
+	}
+	if batch := stage.batches.List[i].Value; batch.phase == batchParked && batch.from == neededAt {
+		l.makeBatchReady(batch)
+		l.failOrPauseIfIneligible(batch)
 	}
 }
 
-// fillFailureDetails fills in the fields of a fault that identify the batch.
-func (b *batch) fillFailureDetails(fault *facts.JobFailure) {
-	const maxInputs = 100 // the most input splits that are kept for replaying the batch
+// fillFailureDetails fills in the fields of a job's failure that identify the batch.
+func (b *batch) fillFailureDetails(failure *facts.JobFailure) {
+	const maxSplits = 100 // how many input splits are kept for replaying the batch
 	splits := b.sourceSplits()
-	fault.Kind = b.originalKind()
-	fault.Range = b.inputRange().Proto()
-	fault.Batch = b.number
-	fault.Attempt = max(b.lastErr.attemptNumber, 1)
-	fault.Splits = slices.Clone(splits[:min(len(splits), maxInputs)])
+	failure.Kind = b.originalKind()
+	failure.Range = b.inputRange().Proto()
+	failure.Batch = b.number
+	failure.Attempt = max(b.lastErr.attemptNumber, 1)
+	failure.Splits = slices.Clone(splits[:min(len(splits), maxSplits)])
 }
 
 // originalKind returns the batch's original kind, even while the batch is being bisected or dead-lettered.
@@ -330,13 +376,20 @@ func (b *batch) originalKind() model.LeaseKind {
 // backOffBatch delays a batch's next attempt, with exponential backoff. If the batch was split from a batch that had no
 // attempts left, it gets the shortest delay.
 func (l *Ledger) backOffBatch(batch *batch) {
+	const (
+		maxDoublings       = 16 // from here on, the delay is BackoffMax; this keeps the shift from overflowing
+		maxStreamDoublings = 5  // keeps the delay short, because the whole stream waits
+	)
+	doublings := max(batch.attemptsUsed, 1) - 1
+
 	wait := l.cfg.BackoffMax
-	if n := max(batch.attemptsUsed, 1) - 1; batch.inheritedAttempts >= batch.stage.attemptsPerBatch() {
+	switch {
+	case batch.inheritedAttempts >= batch.stage.attemptsPerBatch():
 		wait = l.cfg.BackoffMin
-	} else if batch.stage.isUnbounded() { // keep the delay short, because the whole stream waits
-		wait = min(l.cfg.BackoffMin<<min(n, 5), wait)
-	} else if n < 16 {
-		wait = min(l.cfg.BackoffMin<<n, wait)
+	case batch.stage.isUnbounded():
+		wait = min(l.cfg.BackoffMin<<min(doublings, maxStreamDoublings), wait)
+	case doublings < maxDoublings:
+		wait = min(l.cfg.BackoffMin<<doublings, wait)
 	}
 	l.delayBatch(batch, l.drawJitter(wait))
 }

@@ -9,10 +9,13 @@ import (
 // of its own, and the slot is free for other work. The retry's number is logged, so a failover doesn't give the
 // record extra calls.
 
-// The number of records whose retry is postponed is limited to maxPostponedRetriesBase, plus maxPostponedRetriesPerLease for each lease.
-// Beyond that limit, a batch keeps its slot while it backs off. Without the limit, all records of a job would fail
-// during one short outage, and use up their retries.
-const maxPostponedRetriesBase, maxPostponedRetriesPerLease = 100, 4
+// The number of records whose retry is postponed is limited to maxPostponedRetriesBase, plus
+// maxPostponedRetriesPerLease for each lease. Beyond that limit, a batch keeps its slot while it backs off. Without the
+// limit, all records of a job would fail during one short outage, and use up their retries.
+const (
+	maxPostponedRetriesBase     = 100
+	maxPostponedRetriesPerLease = 4
+)
 
 // mayPostponeRetry reports whether a batch may stop at a failed call, instead of keeping its slot while it backs off.
 // It returns false if the user has chosen the batch's bounds.
@@ -22,12 +25,16 @@ func (b *batch) mayPostponeRetry() bool {
 	if !hasRetries || !b.processesRecords() || !stage.batchesCanEndEarly() {
 		return false
 	}
-	hasCapacity := b.firstRetryNumber > 0 || len(stage.batches.List)-stage.leaseCount < maxPostponedRetriesBase+maxPostponedRetriesPerLease*stage.leaseCount
+
+	waitingBatches := len(stage.batches.List) - stage.leaseCount
+	maxWaiting := maxPostponedRetriesBase + maxPostponedRetriesPerLease*stage.leaseCount
+	wasPostponedBefore := b.firstRetryNumber > 0
+	hasCapacity := wasPostponedBefore || waitingBatches < maxWaiting
 	isOneItem := b.to-b.from == 1 || stage.plan.ByItem
 	return hasCapacity && (stage.isSizedByCallTime() || isOneItem)
 }
 
-// canMakePostponedRetry reports whether the batch's record may still make the postponed retry p. The argument may be nil.
+// canMakePostponedRetry reports whether the batch's record may still make a postponed retry, which may be nil.
 func (b *batch) canMakePostponedRetry(retry *workpb.PostponedRetry) bool {
 	return !b.callRetriesExhausted && b.firstRetryNumber < retry.GetNumber() && retry.GetNumber() <= b.stage.callPlan().GetRetries()
 }
@@ -35,7 +42,13 @@ func (b *batch) canMakePostponedRetry(retry *workpb.PostponedRetry) bool {
 // postponeRetry logs a failed call, and makes its record wait for its retry.
 func (l *Ledger) postponeRetry(batch *batch, attemptErr attemptError, retry *workpb.PostponedRetry) {
 	// Record the error without a worker, because no worker is blamed while the record has retries left.
-	batch.lastErr = attemptError{class: attemptErr.class, failure: attemptErr.failure, reason: attemptErr.reason, attemptNumber: attemptErr.attemptNumber}
+	batch.lastErr = attemptError{
+		class:         attemptErr.class,
+		failure:       attemptErr.failure,
+		reason:        attemptErr.reason,
+		attemptNumber: attemptErr.attemptNumber,
+	}
+
 	l.logFact(&facts.RangeFailed{
 		Range:          batch.inputRange().Proto(),
 		Fence:          attemptErr.fence.Proto(),

@@ -14,20 +14,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// An invocation is one process of a program for one item: a file, a line or a value. If an invocation fails, its item is blamed.
-// So the invocation is repeated only if the job sets a number of retries, or once on another host (see
-// canRetryOnOtherHost). The item is never bisected, and the breaker ignores the failure. The item is dead-lettered, and the
-// other invocations continue.
+// An invocation is one process of a program for one item: a file, a line or a value. If an invocation fails, its item
+// is blamed. So the invocation is repeated only if the job sets a number of retries, or once on another host (see
+// canRetryOnOtherHost). The item is never bisected, and the breaker ignores the failure. The item is dead-lettered, and
+// the other invocations continue.
 //
-// If a job has a limit on bad records, failed invocations count against that limit. Any other job may have any number of
-// failed invocations, but fails if its result would be misleading: see checkFailedInvocations.
+// If a job has a limit on bad records, failed invocations count against that limit. Any other job may have any number
+// of failed invocations, but fails if its result would be misleading: see checkFailedInvocations.
 //
-// An incremental job runs the items that have failed in the run before after all others. If they fail again, they
-// count against no limit, so that they never keep new input out of the output. Neither do the unfinished items of a
-// continued job whose input has changed since: they are left to the next run, so that the finished ones are committed.
+// An incremental job runs the items that failed in its previous run last. If they fail again, they count against no
+// limit, so that they never keep new input out of the output. The same holds for an unfinished item of a continued job
+// whose input has changed since: it is left to the next run, so that the finished items can be committed.
 
-// earlyStopFailedInvocations is the threshold for stopping a job early. The job stops if this many invocations at the start of a stage
-// have all failed.
+// earlyStopFailedInvocations is how many invocations at the start of a stage must all fail for the job to stop early.
 const earlyStopFailedInvocations = 20
 
 // isInvocationFailure reports whether an error means that an invocation of the batch's program has failed.
@@ -37,24 +36,26 @@ func (b *batch) isInvocationFailure(e attemptError) bool {
 	return b.stage.plan.GetInvocations() != nil && e.failure.GetFailedInvocation() && ofProgram
 }
 
-// shouldRetryInvocation reports whether a batch gets another attempt after its program's invocation has failed. It doesn't after
-// ClassFatal, which means that the worker has already made the retries.
+// shouldRetryInvocation reports whether a batch gets another attempt after its program's invocation has failed. It
+// doesn't after ClassFatal, which means that the worker has already made the retries.
 func (b *batch) shouldRetryInvocation(class model.OutcomeClass) bool {
 	return class != model.ClassFatal && b.attemptsUsed+1 < b.stage.configuredMaxAttempts()
 }
 
-// handleFinalInvocationFailure handles a batch whose invocation has failed and has no retry left. If the batch is a file, it is
-// dead-lettered as an item. Any other batch, such as a reducer's batch, fails its job.
+// handleFinalInvocationFailure handles a batch whose invocation has failed and has no retry left. If the batch is a
+// file, it is dead-lettered as an item. Any other batch, such as a reducer's batch, fails its job.
 func (l *Ledger) handleFinalInvocationFailure(batch *batch, worker *workers.Worker, attemptErr attemptError) {
-	defer l.requeueJob(batch.stage.job)
 	if batch.stage.plan.Invocations.OfItems {
 		l.handleFinalCallFailure(batch, worker, attemptErr)
 		return
 	}
+
 	l.counters.countFailedAttempt(attemptErr.class)
 	l.recordFailureBlame(batch, worker, attemptErr.asRetryable())
 	batch.lastErr = attemptErr
-	// If the worker was forbidden to skip the invocation, the batch must run again, even if the other host has left since.
+
+	// If the worker was forbidden to skip the invocation, the batch must run again, even if the other host has left
+	// since.
 	if batch.retriesOnOtherHost || l.canRetryOnOtherHost(batch, worker) {
 		l.retryOnOtherHost(batch, worker, attemptErr)
 		return
@@ -62,7 +63,8 @@ func (l *Ledger) handleFinalInvocationFailure(batch *batch, worker *workers.Work
 	l.failJobWithReason(batch, ReasonFailedPermanently)
 }
 
-// asRetryable returns a failed call's error without its class, which says only how the worker has reported it.
+// asRetryable returns a failed call's error as ClassRetryable, because its own class says only how the worker has
+// reported it.
 func (e attemptError) asRetryable() attemptError {
 	e.class = model.ClassRetryable
 	return e
@@ -78,25 +80,26 @@ func (l *Ledger) recordFailedInvocation(batch *batch) {
 	}
 }
 
-// isExemptFromMaxBad reports whether a failed batch can be dead-lettered whatever the job's limit on bad records. It is an item that
-// has failed before, or a failed invocation in a job without a limit.
+// isExemptFromMaxBad reports whether a failed batch can be dead-lettered whatever the job's limit on bad records. It is
+// an item that has failed before, or a failed invocation in a job without a limit.
 func (b *batch) isExemptFromMaxBad() bool {
 	isFailedInvocation := b.callRetriesExhausted && b.isInvocationFailure(b.lastErr)
-	return b.failedInPreviousRun() || isFailedInvocation && b.stage.job.ExemptsFailedInvocations()
+	return b.failedInPreviousRun() || (isFailedInvocation && b.stage.job.ExemptsFailedInvocations())
 }
 
 func (b *batch) failedInPreviousRun() bool {
 	return b.from >= b.stage.job.PreviouslyFailedItemsStart(b.stage.index)
 }
 
-// isLeftToNextRun reports whether the batch has failed because its input has changed, and the job can commit without it.
+// isLeftToNextRun reports whether the batch has failed because its input has changed, and the job can commit without
+// it.
 func (b *batch) isLeftToNextRun() bool {
 	job := b.stage.job
 	mayLeave := job.ReopenedAt != 0 && protocol.LeavesChangedItems(job.Plan.GetBookmark())
 	return mayLeave && b.stage.index == 1 && note.InputChanged.Caused(b.lastErr.failure)
 }
 
-// maySkipFailedInvocations reports whether the worker may skip a failed invocation and continue with the batch (Lease.may_skip_invocations).
+// maySkipFailedInvocations reports whether the worker may skip a failed invocation and continue with the batch.
 // A retry never repeats a skipped record, so a stage that needs every invocation must not skip any.
 func (b *batch) maySkipFailedInvocations() bool {
 	stage := b.stage
@@ -104,16 +107,16 @@ func (b *batch) maySkipFailedInvocations() bool {
 	return stage.plan.GetInvocations() != nil && stage.job.ExemptsFailedInvocations() && mayLackInvocations
 }
 
-// reasonInvocationsMustSucceed returns the reason why every invocation of the stage must succeed, or "" if the job can tolerate failed
-// invocations.
+// reasonInvocationsMustSucceed returns the reason why every invocation of the stage must succeed, or "" if the job can
+// tolerate failed invocations.
 func (s *stage) reasonInvocationsMustSucceed() string {
 	switch invocations := s.plan.GetInvocations(); {
-	// The retry reruns the whole stage. An invocation that fails now may have succeeded before, and its result would be
-	// lost.
 	case s.job.RetryRerunsStage(s.index):
+		// An invocation that fails now may have succeeded before, and its result would be lost.
 		return "the retry would replace the earlier result"
-	// Failures are tolerable in a retry of dead letters, because the earlier result already lacks these invocations.
 	case s.job.ProgressBeforeRetry != nil:
+		// Failures are tolerable in a retry of dead letters, because the earlier result already lacks these
+		// invocations.
 		return ""
 	case invocations.GetCombined():
 		return "a later step combines the results"
@@ -123,35 +126,45 @@ func (s *stage) reasonInvocationsMustSucceed() string {
 	return ""
 }
 
-// checkFailedInvocations is called for an outcome that may complete the stage. It decides whether the stage's failed invocations make
-// the whole job fail, and returns the fault or nil.
+// checkFailedInvocations is called for an outcome that may complete the stage. It decides whether the stage's failed
+// invocations make the whole job fail, and returns the job's failure or nil.
 func (s *stage) checkFailedInvocations(outcome *workpb.Outcome) *facts.JobFailure {
 	if s.plan.GetInvocations() == nil || !s.mayCompleteWithRange(model.RangeFromProto(outcome.Range)) || !s.job.ExemptsFailedInvocations() {
 		return nil
 	}
+
+	isDeadLetter := outcome.Kind == model.KindDeadLetter
 	failed := s.durable.DeadLetterCounters.GetRecordsSkipped() - s.durable.ExemptBadRecords
-	allFailed := s.allInvocationsFailed()
-	if outcome.Kind == model.KindDeadLetter {
+	if isDeadLetter {
 		failed += s.job.badRecordsAddedBy(outcome)
-	} else {
-		allFailed = false
 	}
-	switch reason := s.reasonInvocationsMustSucceed(); {
-	case failed == 0:
+	if failed == 0 {
+		return nil
+	}
+
 	// Fail the job if all invocations failed. An incremental job is exempt, because a bad new file must not block all
 	// later runs of that job.
-	case allFailed && (reason != "" || !s.job.IsIncremental()):
+	reason := s.reasonInvocationsMustSucceed()
+	allMustSucceed := reason != ""
+	allFailed := isDeadLetter && s.allInvocationsFailed()
+	if allFailed && (allMustSucceed || !s.job.IsIncremental()) {
 		return s.newInvocationsFailure(note.NoInvocationSucceeded.New())
-	case reason != "":
-		ofAllStages := strconv.FormatInt(s.job.badRecordCount()+s.job.badRecordsAddedBy(outcome), 10)
-		return s.newInvocationsFailure(note.InvocationsMissing.New("invocations", placement.FormatCount(int(failed), "invocation", "invocations"), "reason", reason, "limit", ofAllStages,
-			"detail", s.formatMaxBadAdvice("--max-bad allows failed invocations")))
 	}
-	return nil
+	if !allMustSucceed {
+		return nil
+	}
+
+	failedInAllStages := s.job.badRecordCount() + s.job.badRecordsAddedBy(outcome)
+	return s.newInvocationsFailure(note.InvocationsMissing.New(
+		"invocations", placement.FormatCount(int(failed), "invocation", "invocations"),
+		"reason", reason,
+		"limit", strconv.FormatInt(failedInAllStages, 10),
+		"detail", s.formatMaxBadAdvice("--max-bad allows failed invocations"),
+	))
 }
 
-// formatMaxBadAdvice formats advice about --max-bad for the end of a message. It returns "" if the invocation that the stage
-// reports has run out of memory, because that error names a better remedy.
+// formatMaxBadAdvice formats advice about --max-bad for the end of a message. It returns "" if the invocation that the
+// stage reports has run out of memory, because that error names a better remedy.
 func (s *stage) formatMaxBadAdvice(advice string) string {
 	if note.BlamesMemory(s.firstFailedInvocation.GetDetail().GetMessage()) {
 		return ""
@@ -164,13 +177,14 @@ func (s *stage) allInvocationsFailed() bool {
 	return s.durable.DoneRanges.PositionCount == s.durable.DeadLetteredRanges.PositionCount && s.job.ProgressBeforeRetry == nil
 }
 
-// shouldFailEarly reports whether the stage's first invocations have all failed. It looks at the first invocations in input order,
-// not the first to finish, because failures are often faster than successes. A retry never stops early.
+// shouldFailEarly reports whether the stage's first invocations have all failed. It looks at the first invocations in
+// input order, not the first to finish, because failures are often faster than successes. A retry never stops early.
 func (s *stage) shouldFailEarly() bool {
 	if s.firstFailedInvocation == nil || s.job.ReopenedAt != 0 || !s.job.ExemptsFailedInvocations() {
 		return false
 	}
-	newInvocations := s.durable.DoneRanges.FirstEndingAfter(min(s.durable.DonePrefixEnd, s.job.PreviouslyFailedItemsStart(s.index)))
+	newItemsDoneUpTo := min(s.durable.DonePrefixEnd, s.job.PreviouslyFailedItemsStart(s.index))
+	newInvocations := s.durable.DoneRanges.FirstEndingAfter(newItemsDoneUpTo)
 	return s.allInvocationsFailed() && newInvocations >= earlyStopFailedInvocations
 }
 
@@ -182,14 +196,14 @@ func (j *job) badRecordsAddedBy(o *workpb.Outcome) int64 {
 	return o.Counters.GetRecordsSkipped()
 }
 
-// newInvocationsFailure returns the fault for a job that fails because of failed invocations. It includes the details of the
-// stage's first failed invocation, if this leader has seen that invocation.
+// newInvocationsFailure returns the failure of a job that fails because of failed invocations. It includes the details
+// of the stage's first failed invocation, if this leader has seen that invocation.
 func (s *stage) newInvocationsFailure(cause *pb.Note) *facts.JobFailure {
-	fault := &facts.JobFailure{Class: model.ClassRetryable}
+	failure := &facts.JobFailure{Class: model.ClassRetryable}
 	if s.firstFailedInvocation != nil {
-		fault = model.ShallowCopy(s.firstFailedInvocation)
+		failure = model.ShallowCopy(s.firstFailedInvocation)
 	}
-	fault.Reason = cause.Text
-	fault.ReasonNotes = []*pb.Note{cause}
-	return fault
+	failure.Reason = cause.Text
+	failure.ReasonNotes = []*pb.Note{cause}
+	return failure
 }

@@ -9,11 +9,14 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
+// Package verdict decides what happens to a failed batch, without access to the ledger's state. This file connects the
+// two: buildFailedBatch collects the inputs of that decision, and applyVerdict carries out its result.
+
 // buildFailedBatch describes a failed batch for package verdict.
 func (l *Ledger) buildFailedBatch(batch *batch) verdict.FailedBatch {
 	stage := batch.stage
 	job := stage.job
-	c := verdict.FailedBatch{
+	failed := verdict.FailedBatch{
 		LastErrorClass:      batch.lastErr.class,
 		IsInvocationFailure: batch.isInvocationFailure(batch.lastErr),
 		IsSharedDiskFull:    isSharedDiskFull(batch.diskFullErr.failure),
@@ -42,16 +45,20 @@ func (l *Ledger) buildFailedBatch(batch *batch) verdict.FailedBatch {
 		RetryBudgetExhausted: job.exceedsRetryBudget(),
 		AllowsBadRecords:     job.allowsBadRecords(),
 	}
-	c.HasLargerWorker = l.awaitsLargerWorker(batch)
-	c.AllCallsFail = batch.callRetriesExhausted && stage.seemsToFailEveryCall(batch)
-	c.FitsBadRecordLimit = batch.isExemptFromMaxBad() || uint64(job.badRecordCount()) < min(stage.maxBadRecords(nil), stage.badRecordCutoff())
+
+	failed.HasLargerWorker = l.awaitsLargerWorker(batch)
+	failed.AllCallsFail = batch.callRetriesExhausted && stage.seemsToFailEveryCall(batch)
+	failed.FitsBadRecordLimit = batch.isExemptFromMaxBad() ||
+		uint64(job.badRecordCount()) < min(stage.maxBadRecords(nil), stage.badRecordCutoff())
+
 	if batch.processesRecords() {
-		c.CanDeadLetter = !model.HasIndivisibleBatches(stage.plan)
-		c.HasInternalBounds = stage.canCutAtAnyRecord()
-		c.CallsPerRecord = c.CanDeadLetter && stage.callPlan() != nil && !stage.isUnbounded()
-		c.IsSingleItem = c.CallsPerRecord && (batch.isIndivisible || batch.to-batch.from == 1) || stage.plan.GetInvocations().GetOfItems()
+		isOneRecord := batch.isIndivisible || batch.to-batch.from == 1
+		failed.CanDeadLetter = !model.HasIndivisibleBatches(stage.plan)
+		failed.HasInternalBounds = stage.canCutAtAnyRecord()
+		failed.CallsPerRecord = failed.CanDeadLetter && stage.callPlan() != nil && !stage.isUnbounded()
+		failed.IsSingleItem = (failed.CallsPerRecord && isOneRecord) || stage.plan.GetInvocations().GetOfItems()
 	}
-	return c
+	return failed
 }
 
 // applyVerdict applies a verdict to its batch.
@@ -62,6 +69,7 @@ func (l *Ledger) applyVerdict(batch *batch, v verdict.Verdict) {
 	if v.IsFinalInvocationFailure {
 		l.recordFailedInvocation(batch)
 	}
+
 	switch v.Action {
 	case verdict.Retry:
 		l.makeBatchReady(batch)
@@ -95,6 +103,7 @@ func (l *Ledger) applyVerdict(batch *batch, v verdict.Verdict) {
 	case verdict.FailJob:
 		l.failJobForCause(batch, v.Cause)
 	}
+
 	if v.MayRunAgain {
 		l.failOrPauseIfIneligible(batch)
 	}
@@ -102,7 +111,7 @@ func (l *Ledger) applyVerdict(batch *batch, v verdict.Verdict) {
 
 // failJobForCause fails a batch's job with the message that belongs to the cause.
 func (l *Ledger) failJobForCause(batch *batch, cause verdict.JobFailureCause) {
-	switch job := batch.stage.job; cause {
+	switch cause {
 	case verdict.CausePermanentError:
 		l.failJobWithReason(batch, ReasonFailedPermanently)
 	case verdict.CauseAttemptsExhausted:
@@ -116,11 +125,12 @@ func (l *Ledger) failJobForCause(batch *batch, cause verdict.JobFailureCause) {
 	case verdict.CauseDiskFull:
 		l.failJobForFullDisk(batch, reasonRerunForbidden)
 	case verdict.CauseTooManyBadRecords:
-		cause := tooManyBadRecordsNote(job.badRecordCount()+1, job.BadRecordLimit())
+		job := batch.stage.job
+		explanation := tooManyBadRecordsNote(job.badRecordCount()+1, job.BadRecordLimit())
 		if !job.allowsBadRecords() && note.BlamesMemory(batch.lastErr.failure.GetMessage()) {
-			cause.Text = "a record failed"
+			explanation.Text = "a record failed"
 		}
-		l.failJobWithNote(batch, cause)
+		l.failJobWithNote(batch, explanation)
 	case verdict.CauseNoCallSucceeded:
 		l.failJobWithNote(batch, note.NoCallSucceeded.New())
 	}

@@ -11,8 +11,8 @@ import (
 // before the new job starts. These rules only save work. Correctness comes from the bookmark's commit, which fails
 // if another job has committed in the meantime.
 
-// liveJobUsingBookmark takes the settings of a job, and returns the live job that already uses the same bookmark, or 0. A
-// stream does not conflict with the streams that replace it, because they share its bookmark.
+// liveJobUsingBookmark returns the live job that already uses the bookmark of the given settings, or 0 if there is
+// none. A stream does not conflict with the streams that replace it, because they share its bookmark.
 func (l *Ledger) liveJobUsingBookmark(settings *facts.JobSettings) model.JobID {
 	for job := range l.state.JobsUsingBookmark(settings) {
 		if !job.Phase.HasEnded() && !isInReplacementChain(job, settings) {
@@ -30,20 +30,32 @@ func (l *Ledger) livePredecessor(job *job) *job {
 	return l.liveJobs[model.JobID(job.Settings.ContinuedJob)]
 }
 
-// propagateEndToLinkedJobs is called when a job ends. A new job may wait while an earlier job of its bookmark is continued. The
-// user sees the two jobs as one run, so if either fails or is cancelled, propagateEndToLinkedJobs ends the other in the same way.
+// propagateEndToLinkedJobs is called when a job ends. A new job may wait while an earlier job of its bookmark is
+// continued. The user sees the two jobs as one run, so if either fails or is cancelled, the other ends too.
 func (l *Ledger) propagateEndToLinkedJobs(job *job) {
 	if earlier := l.livePredecessor(job); earlier != nil {
 		l.handleJobCancelled(JobCancelled{Job: earlier.ID, Reason: "the run that continued it has ended"})
 	}
-	switch next, fault := l.liveJobs[l.liveJobUsingBookmark(job.Settings)], job.Failure; {
-	case next == nil || next.Settings.ContinuedJob != uint64(job.ID):
-	case job.Phase == state.PhaseDone || jobspec.FailedPermanently(fault.Class):
+
+	next := l.liveJobs[l.liveJobUsingBookmark(job.Settings)]
+	if next == nil || next.Settings.ContinuedJob != uint64(job.ID) {
+		return
+	}
+
+	// Continuing the earlier job can't help after a permanent failure, so the new job starts, as it does after a
+	// success.
+	failure := job.Failure
+	if job.Phase == state.PhaseDone || jobspec.FailedPermanently(failure.Class) {
 		l.requeueJob(next)
 		l.notifyJobChanged(next.ID)
-	default:
-		l.endJob(next, job.Phase, &facts.JobFailure{Class: fault.Class, Reason: fault.Reason, Detail: fault.Detail, ReasonNotes: fault.ReasonNotes})
+		return
 	}
+	l.endJob(next, job.Phase, &facts.JobFailure{
+		Class:       failure.Class,
+		Reason:      failure.Reason,
+		Detail:      failure.Detail,
+		ReasonNotes: failure.ReasonNotes,
+	})
 }
 
 // takeOverBookmark is called when a job's plan is accepted. It drops the other unfinished jobs that use the same
@@ -75,10 +87,11 @@ func (l *Ledger) dropContinuedStreams(successor *job) {
 	}
 }
 
-// isInReplacementChain reports whether a stream, given by its settings, replaces the job. It is also true if both belong
-// to the same chain of replacements.
+// isInReplacementChain reports whether a stream, given by its settings, replaces the job. It is also true if both
+// belong to the same chain of replacements.
 func isInReplacementChain(job *state.Job, replacement *facts.JobSettings) bool {
-	return replacement.WriterJob != 0 && (uint64(job.ID) == replacement.WriterJob || job.Settings.WriterJob == replacement.WriterJob)
+	writer := replacement.WriterJob // identifies the chain
+	return writer != 0 && (uint64(job.ID) == writer || job.Settings.WriterJob == writer)
 }
 
 func (l *Ledger) dropJobProgress(job *state.Job) {

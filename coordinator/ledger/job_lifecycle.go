@@ -21,6 +21,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A job is live from its submission or retry until it ends. Its durable part is a state.Job, and while it is live, the
+// leader also keeps the scheduling state that job_state.go declares. A live job goes through these steps:
+//
+//  1. startJob builds that state, and openStage does the same for each stage that can run.
+//  2. After every change to the job, requeueJob decides whether it waits in a queue for a worker.
+//  3. When the job is done, fails or is cancelled, its end is logged, and releaseEndedJob frees its leases and
+//     outputs.
+//
+// The durable part outlives the end, so that clients can read the result or retry the job; see job_expiry.go.
+
 // job is the state of a live job that exists only in the leader's memory.
 type job struct {
 	*state.Job
@@ -29,12 +39,12 @@ type job struct {
 	fairShare  *fairShare
 	queue      *jobQueue // nil while the job has nothing to lease
 	queueIndex int       // the job's index in queue
-	// virtualTime is the work granted so far, divided by the job's weight. Keep it in the same cache line as share
-	// and index.
+	// virtualTime is the work granted so far, divided by the job's weight. Keep it in the same cache line as fairShare
+	// and queueIndex.
 	virtualTime            float64
 	leaseCount             int    // number of active leases
 	runningSlots           int    // the slots of the job's leases, not counting queued leases
-	lastBatchNumber        uint32 // the last batch number
+	lastBatchNumber        uint32 // the number of the newest batch
 	refusedOutcomes        int64
 	deadLettersSpilledUpTo model.Position // dead letters up to here are being spilled
 	unloggedSlotTime       model.SlotTime // the slot time that is not logged yet
@@ -53,7 +63,7 @@ type job struct {
 	// reservation is the claim of one of the job's batches on a worker, or nil.
 	reservation      *workerReservation
 	stepLimits       jobspec.StepLimits
-	stepRateLimiters []rateLimiter // the rate limit of each step, parallel to the field limits
+	stepRateLimiters []rateLimiter // the rate limit of each step, parallel to stepLimits
 	cutOffAttempts   placement.LostAttempts
 	pendingFailure   *pendingFailure // a failure that will soon end the job, or nil
 	badHosts         []badHost       // the hosts that their pools should try last, the latest last
@@ -75,9 +85,10 @@ type job struct {
 type stage struct {
 	job   *job
 	index int // the stage number used in the ranges of this stage's leases
-	// targetStageIndex is the number of the open stage. For a merge, this is the stage that will read the merged outputs.
+	// targetStageIndex is the number of the open stage. For a merge, this is the stage that will read the merged
+	// outputs.
 	targetStageIndex int
-	isSchedulable    bool // the stage had a batch to lease when requeue last ran
+	isSchedulable    bool // the stage had a batch to lease when requeueJob last ran
 	leaseCount       int  // number of active leases
 	role             stageRole
 	group            *workerGroup
@@ -102,29 +113,35 @@ type stage struct {
 	withheldUpTo       model.Position
 	ineligibilities    ineligibilityList    // workers that can't run the stage
 	requiredFacts      uint64               // the number of facts that the stage's leases depend on
-	highWaterIncreases []highWaterIncrease  // this leader's HandedOut facts, ascending; about 16 per stage
+	highWaterIncreases []highWaterIncrease  // this leader's LeaseHighWaterSet facts, ascending; about 16
 	spillsInProgress   map[model.Range]bool // the start positions of the inline groups that are being spilled into objects
 	awaitsSpill        bool                 // the inputs are too large for a lease until they are spilled
 	hasTooManyInputs   bool                 // the stage reads more than MaxOutputsReadPerStage outputs
-	wasRebalanced      bool                 // the stage was cut again for idle slots; see rebalance
-	speed              speedEstimate
-	costs              stageCosts
-	bottleneckMeter    bottleneck.StageMetrics
-	callBatchSizer     batching.CallSizer
-	recordsReturnedAt  model.Time // when a lease last gave back some of its positions
-	// alreadyCalledPositions holds the positions that the user's code has seen in attempts whose results were discarded.
+	wasRebalanced      bool                 // the stage was cut again for idle slots; see stage_rebalance.go
+
+	speed             speedEstimate
+	costs             stageCosts
+	bottleneckMeter   bottleneck.StageMetrics
+	callBatchSizer    batching.CallSizer
+	recordsReturnedAt model.Time // when a lease last gave back some of its positions
+
+	// alreadyCalledPositions holds the positions that the user's code has seen in attempts whose results were
+	// discarded.
 	alreadyCalledPositions batching.PositionSet
-	// firstFatalBadBatch is the first bad record that will fail the job, unless a LIMIT is reached before that record. It
-	// may be nil.
+	// firstFatalBadBatch is the first bad record that will fail the job, unless a LIMIT is reached before that record.
+	// It may be nil.
 	firstFatalBadBatch    *batch
 	firstFailedInvocation *facts.JobFailure // describes the first failed invocation that this leader has seen; may be nil
-	// slotOwners are the leases that share their slots with slot sharers. The first slot owner gets the next slot sharer.
-	slotOwners    []*lease
+
+	// slotOwners are the leases that share their slots with slot sharers. The first slot owner gets the next slot
+	// sharer.
+	slotOwners []*lease
+
 	throttle      rateThrottle
 	breaker       circuitBreaker
 	diskFullPause diskFullPause
 	hostBlame     *blame.HostTracker
-	// lastEligibleWorker is the worker that hasEligibleWorker has found last. Asking it first usually saves a search of the fleet.
+	// lastEligibleWorker is the worker that hasEligibleWorker has found last, or nil.
 	lastEligibleWorker    *workers.Worker
 	mayHaveSuspectBatches bool       // some batch may be in the phase batchSuspect
 	lastSuccessAt         model.Time // the time of the last success
@@ -134,7 +151,7 @@ type stage struct {
 	executors    executorSet
 	pipeline     pipelineState
 
-	knownMinBatchDuration time.Duration // the highest lower bound on a batch's duration (batch.takesAtLeast)
+	knownMinBatchDuration time.Duration // the highest lower bound on a batch's duration
 	totalWorkTime         time.Duration // the total duration of the batches finished under this leader
 	// totalSharedLinkWait is the part of that duration that was spent on a shared link. More workers can't shorten it.
 	totalSharedLinkWait  time.Duration
@@ -158,13 +175,16 @@ type lease struct {
 	timeSliceEndsAt    model.Time
 	estimatedCostNanos int64         // the estimated work charged to the job, in nanoseconds
 	timeout            time.Duration // the attempt's time limit; 0 for none
-	callStartWindow    time.Duration // how long the batch may start new calls; see Lease.call_for
+	callStartWindow    time.Duration // how long the batch may start new calls; see Lease.call_start_window
 	hasSlot            bool          // the lease has a slot, judging by the grant order
 	startedAt          model.Time    // when the lease got its slot
 	isStartConfirmed   bool          // the worker has reported that the lease has started
-	// hasWorkerToItself is true if the batch is isolated, and the worker has had no other lease since this lease started.
-	hasWorkerToItself    bool
-	isDuplicate          bool                 // speculative attempts also process the lease's range
+	// hasWorkerToItself is true if the batch is isolated, and the worker has had no other lease since this lease
+	// started.
+
+	hasWorkerToItself bool
+	isDuplicate       bool // speculative attempts also process the lease's range
+
 	lastProgress         *workpb.Progress     // the last reported progress, or nil
 	slowRecord           string               // the slow record named in the last progress report
 	runningPrograms      []*pb.RunningProgram // the running programs in the last progress report
@@ -173,10 +193,12 @@ type lease struct {
 	ageAtLastProgress    time.Duration        // the lease's ageExcludingLinkWait at lastProgressAt
 	linkWait             linkWaitReport
 	nextRecallAt         model.Time // the earliest time of the lease's next recall
+
 	// wasReadopted is true if the lease ended earlier in this term and was adopted again. Its failure has already
 	// been counted.
 	wasReadopted bool
-	// unsentGrantSession is the session to which the lease's grant has yet to be sent, or 0; see lease_unsent_grants.go.
+	// unsentGrantSession is the session to which the lease's grant has yet to be sent, or 0; see
+	// lease_unsent_grants.go.
 	unsentGrantSession model.SessionID
 
 	historyAttempt history.Attempt
@@ -200,9 +222,9 @@ func (l *Ledger) jobLeases(job *job) (leases []*lease) {
 // activeLeases returns a stage's leases, in no order.
 func (s *stage) activeLeases() []*lease {
 	leases := slices.Concat(s.duplicateLeases, s.executors.leases)
-	for _, x := range s.batches.List {
-		if x.Value.phase == batchLeased {
-			leases = append(leases, x.Value.lease)
+	for _, span := range s.batches.List {
+		if batch := span.Value; batch.phase == batchLeased {
+			leases = append(leases, batch.lease)
 		}
 	}
 	return leases
@@ -216,26 +238,30 @@ func (l *Ledger) startJob(durableJob *state.Job) *job {
 	}
 	job.stepLimits = durableJob.StepLimits()
 	job.initRateLimiters()
+
 	job.fairShare = l.getOrCreateShare(job)
 	job.user = job.fairShare.user
 	job.user.liveJobCount++
 	l.liveJobs[job.ID] = job
 	l.startJobHistory(job)
+
 	for _, durable := range durableJob.Stages {
 		job.lastBatchNumber += uint32(durable.AllRoundTotals().BatchCount)
 	}
 	job.lastBatchNumber = max(job.lastBatchNumber, durableJob.LastBatchNumber)
 	l.updateOpenStages(job)
-	if d := durableJob.Settings.StartDelay.AsDuration(); d > 0 {
-		l.setJobTimer(job, max(durableJob.SubmittedAt.Add(d), l.now), l.recheckJob)
+
+	if delay := durableJob.Settings.StartDelay.AsDuration(); delay > 0 {
+		l.setJobTimer(job, max(durableJob.SubmittedAt.Add(delay), l.now), l.recheckJob)
 	}
-	if d := durableJob.Settings.Limits.GetDeadline().AsDuration(); d > 0 {
-		l.setJobTimer(job, durableJob.RunStartedAt().Add(d), l.recheckJob)
+	if deadline := durableJob.Settings.Limits.GetDeadline().AsDuration(); deadline > 0 {
+		l.setJobTimer(job, durableJob.RunStartedAt().Add(deadline), l.recheckJob)
 	}
 	if job.AwaitsUploads {
-		l.handleUploadProgressed(UploadProgressed{job.ID})
+		l.handleUploadProgressed(UploadProgressed{Job: job.ID})
 		l.setJobTimer(job, job.lastUploadAt.Add(l.cfg.UploadIdleTimeout), l.failJobIfUploadStalled)
 	}
+
 	job.lastRunnableAt = l.now
 	l.scheduleRunnableCheck(job)
 	l.requeueJob(job)
@@ -258,20 +284,23 @@ func (l *Ledger) openStage(job *job, index int) {
 		costs:                stageCosts{byWorker: map[model.WorkerID]*batching.CostModel{}},
 	}
 	stage.speed.setInitialEstimate(float64(durable.DoneRanges.PositionCount), durable.TotalBatchTime)
-	from, merges := l.nextMergeRound(stage)
+
+	// A merge runs as a stage of its own, over the positions of the earlier stage whose outputs it merges.
+	mergedIndex, merges := l.nextMergeRound(stage)
 	switch {
 	case index == 0: // planning has no inputs
 	case len(merges) > 0:
-		stage.index = from
+		stage.index = mergedIndex
 		stage.role = roleMerge
-		stage.durable = job.Stages[from]
-		stage.plan = job.StagePlan(from)
+		stage.durable = job.Stages[mergedIndex]
+		stage.plan = job.StagePlan(mergedIndex)
 		// A merge needs the stage's reads only to spill the inputs.
 		stage.upstreamReads = model.StageReads(job.Plan, index)
 	default:
 		l.recordStageInputSizes(stage)
 		stage.needs = needs.Of(stage.plan)
 	}
+
 	if stage.readsSource() {
 		stage.layout = batching.NewScanLayout(job.Plan, stage.plan)
 	} else if stage.isCutByUpstreamRecords() && !stage.readsPipelineQueue() {
@@ -280,6 +309,7 @@ func (l *Ledger) openStage(job *job, index int) {
 	if job.IsInPipeline(index) {
 		l.initPipelineStage(stage)
 	}
+
 	stage.userSteps = jobspec.UsersSteps(stage.plan.GetSteps())
 	stage.limits = l.stageBatchLimits(stage)
 	stage.hostBlame = blame.NewHostTracker(l.cfg.Fleet.LeaseDuration, stage.isUnbounded())
@@ -291,12 +321,16 @@ func (l *Ledger) openStage(job *job, index int) {
 	l.spillOversizedInputs(stage)
 	stage.group = l.acquireGroup(stage)
 	job.openStages = append(job.openStages, stage)
+
+	// A merge's batches are known in advance.
 	if stage.role == roleMerge {
 		for _, r := range merges {
 			l.makeBatchReady(l.addBatch(stage, r[0], r[1]))
 		}
 		return
 	}
+
+	// Any other stage resumes from its durable state: the positions that are neither done nor failed are free.
 	stage.freePositions.Add(0, durable.PositionCount)
 	for i := range durable.DoneRanges.List {
 		span := &durable.DoneRanges.List[i]
@@ -306,7 +340,8 @@ func (l *Ledger) openStage(job *job, index int) {
 	l.restoreFailedBatches(stage)
 }
 
-// restoreFailedBatches makes a batch of each range that has failed before, with the same bounds and the logged attempts.
+// restoreFailedBatches makes a batch of each range that has failed before, with the same bounds and the logged
+// attempts.
 func (l *Ledger) restoreFailedBatches(stage *stage) {
 	for _, span := range stage.durable.FailedRanges.List {
 		batch := l.addBatch(stage, span.From, span.To)
@@ -314,6 +349,7 @@ func (l *Ledger) restoreFailedBatches(stage *stage) {
 		batch.firstFailedAt = l.now
 		batch.lastErr = attemptError{class: span.Value.Class, failure: span.Value.Detail}
 		batch.needsIsolation = span.Value.NeedsIsolation
+
 		// The range may be half of a split batch, which inherits the batch's failure without having run itself.
 		mayBeNewHalf := stage.job.allowsBadRecords() && batch.lastErr.class != model.ClassExpired
 		batch.rerunForbidden = batch.isAtMostOnce() && batch.attemptsUsed > 0 && !mayBeNewHalf
@@ -327,8 +363,9 @@ func (l *Ledger) restoreFailedBatches(stage *stage) {
 			l.jobsWithFailures[stage.job.ID] = true
 			batch.blamedFailure = stage.hostBlame.RecordFailure(l.now, blame.Location{Host: host}, nil)
 		}
-		if p := span.Value.PostponedRetry; batch.canMakePostponedRetry(p) {
-			l.delayUntilRetry(batch, p)
+
+		if retry := span.Value.PostponedRetry; batch.canMakePostponedRetry(retry) {
+			l.delayUntilRetry(batch, retry)
 		} else {
 			l.backOffBatch(batch)
 		}
@@ -347,30 +384,36 @@ func (l *Ledger) releaseStage(stage *stage) {
 // requeueJob puts a job into the right queue, or removes the job from its queue if it has nothing to lease. Call it
 // after any change to the job.
 func (l *Ledger) requeueJob(job *job) {
-	live := l.liveJobs[job.ID] == job
+	isLive := l.liveJobs[job.ID] == job
 	l.resizePipelineQueues(job)
-	if live {
+	if isLive {
 		l.resolvePendingFailure(job)
 	}
+
 	for _, stage := range job.openStages {
-		if live && stage.isThrottled() {
+		if isLive && stage.isThrottled() {
 			l.tryRelaxThrottle(stage)
 		}
-		isSchedulable := live && l.checkStageLeasable(stage).Kind == placement.OK && l.hasLeasableBatch(stage)
-		l.needsFleetPass = l.needsFleetPass || isSchedulable && !stage.isSchedulable
-		if isSchedulable && !stage.isSchedulable && l.prefersWarmWorkers(stage) {
-			l.startWarmWorkerWait(stage)
+		isSchedulable := isLive && l.checkStageLeasable(stage).Kind == placement.OK && l.hasLeasableBatch(stage)
+		if isSchedulable && !stage.isSchedulable {
+			l.needsFleetPass = true // idle workers may take the new work
+			if l.prefersWarmWorkers(stage) {
+				l.startWarmWorkerWait(stage)
+			}
 		}
 		stage.isSchedulable = isSchedulable
 	}
+
+	// The first schedulable stage determines the worker group in whose queue the job waits.
 	first := job.firstSchedulableStage()
-	ready := first != nil
-	if job.queue != nil && (!ready || job.queue.group != job.schedulingGroup(first)) {
+	hasWork := first != nil
+	if job.queue != nil && (!hasWork || job.queue.group != job.schedulingGroup(first)) {
 		l.dequeueJob(job)
 	}
-	if ready && job.queue == nil {
+	if hasWork && job.queue == nil {
 		l.enqueueJob(job, job.schedulingGroup(first))
 	}
+
 	l.recordBottleneckWait(job)
 	if job.reservation != nil {
 		l.dropStaleReservation(job.reservation)
@@ -379,8 +422,8 @@ func (l *Ledger) requeueJob(job *job) {
 
 // hasLeasableBatch reports whether a stage has a batch that could be leased now.
 func (l *Ledger) hasLeasableBatch(stage *stage) bool {
-	_, _, ok := l.firstFreeRange(stage)
-	return ok || slices.ContainsFunc(stage.readyBatches, l.inLeasableRange) || l.needsExecutor(stage)
+	_, _, hasFreeRange := l.firstFreeRange(stage)
+	return hasFreeRange || slices.ContainsFunc(stage.readyBatches, l.inLeasableRange) || l.needsExecutor(stage)
 }
 
 // isMovingFiles reports whether a worker has begun to move the job's files into place. That step can't be
@@ -391,21 +434,29 @@ func (j *job) isMovingFiles() bool {
 
 // hasBeenLeased reports whether a batch of the stage was leased, or may have been by a previous leader.
 func (s *stage) hasBeenLeased() bool {
-	return s.withheldUpTo > 0 || slices.ContainsFunc(s.batches.List, func(s batching.Span[*batch]) bool { return s.Value.leasesGranted > 0 })
+	wasLeased := func(span batching.Span[*batch]) bool { return span.Value.leasesGranted > 0 }
+	return s.withheldUpTo > 0 || slices.ContainsFunc(s.batches.List, wasLeased)
 }
 
-// recheckJob fails a job if its deadline has passed. Otherwise it checks whether the job can run again.
+// recheckJob is the callback of most of a job's timers. It fails the job if its deadline has passed or a stage has too
+// many inputs. Otherwise it checks whether the job can run again.
 func (l *Ledger) recheckJob(job *job) {
-	if d := job.Settings.Limits.GetDeadline().AsDuration(); d > 0 && l.now >= job.RunStartedAt().Add(d) && !job.isMovingFiles() {
-		cause := note.MissedDeadline.New("deadline", d.String())
-		l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassKilledTime, Reason: cause.Text, ReasonNotes: []*pb.Note{cause}})
+	deadline := job.Settings.Limits.GetDeadline().AsDuration()
+	isOverdue := deadline > 0 && l.now >= job.RunStartedAt().Add(deadline)
+	if isOverdue && !job.isMovingFiles() {
+		cause := note.MissedDeadline.New("deadline", deadline.String())
+		failure := &facts.JobFailure{Class: model.ClassKilledTime, Reason: cause.Text, ReasonNotes: []*pb.Note{cause}}
+		l.endJob(job, state.PhaseFailed, failure)
 		return
 	}
+
 	if stage := job.findStage(func(stage *stage) bool { return stage.hasTooManyInputs }); stage != nil {
-		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with a larger --batch", model.StageLabel(stage.job.Plan, stage.index), l.cfg.MaxOutputsReadPerStage)
+		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with a larger --batch",
+			model.StageLabel(stage.job.Plan, stage.index), l.cfg.MaxOutputsReadPerStage)
 		l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassFatal, Reason: reason})
 		return
 	}
+
 	for _, stage := range job.openStages {
 		l.recheckStageEligibility(stage)
 	}
@@ -413,60 +464,67 @@ func (l *Ledger) recheckJob(job *job) {
 }
 
 // endJob ends a job as failed or cancelled.
-func (l *Ledger) endJob(job *job, phase state.Phase, fault *facts.JobFailure) {
-	ended := l.newJobEndedFact(job, phase, fault)
+func (l *Ledger) endJob(job *job, phase state.Phase, failure *facts.JobFailure) {
+	ended := l.newJobEndedFact(job, phase, failure)
 	ended.SlotTime = l.takeUnloggedSlotTime(job)
 	l.logFact(ended)
 	l.releaseEndedJob(job)
 }
 
 // newJobEndedFact returns the fact that would end a job now.
-func (l *Ledger) newJobEndedFact(job *job, phase state.Phase, fault *facts.JobFailure) *facts.JobEnded {
+func (l *Ledger) newJobEndedFact(job *job, phase state.Phase, failure *facts.JobFailure) *facts.JobEnded {
 	return &facts.JobEnded{
-		At: int64(l.now), Job: uint64(job.ID), Phase: pb.JobState(phase), Failure: fault,
-		IsResumable: l.isResumable(job), SuspendsRetry: job.keepsRetryProgress(fault), LastBatchNumber: job.lastBatchNumber,
+		At:              int64(l.now),
+		Job:             uint64(job.ID),
+		Phase:           pb.JobState(phase),
+		Failure:         failure,
+		IsResumable:     l.isResumable(job),
+		SuspendsRetry:   job.keepsRetryProgress(failure),
+		LastBatchNumber: job.lastBatchNumber,
 	}
 }
 
 // isResumable reports whether a job could be continued if it failed now.
 func (l *Ledger) isResumable(job *job) bool {
 	switch {
-	case job.IsResultConsumedOnRead():
+	case job.IsResultConsumedOnRead(), job.PlanOnly:
 		return false
-	case job.PlanOnly: // a plan-only job has no batches
-		return false
-	// A stream can be continued only if it has a plan, which holds its start position and its column types.
 	case job.oldestStage().isUnbounded():
+		// A stream can be continued only if it has a plan, which holds its start position and its column types.
 		return job.Plan != nil
-	// The job continues an earlier job and has no plan yet. Retrying it would drop the earlier job's progress.
 	case job.Settings.ContinuedJob != 0 && job.Plan == nil:
+		// The job continues an earlier job and has no plan yet. Retrying it would drop the earlier job's progress.
 		return false
-	// A retry can't supply the missing uploads. Only a repeated submission can.
 	case job.AwaitsUploads && job.ReopenedAt == 0:
+		// A retry can't supply the missing uploads. Only a repeated submission can.
 		key := l.state.SubmissionKey(job.Settings.User, job.SubmissionKey)
 		return key != nil && !key.IsTemporary && !job.Settings.IsStream
-	// Sent messages can't be taken back, so keep the job's progress, even in a retry of dead letters.
 	case job.IsSendingResult():
+		// Sent messages can't be taken back, so keep the job's progress, even in a retry of dead letters.
 		return true
-	case job.ProgressBeforeRetry != nil: // a failed retry of dead letters reverts to the earlier result
+	case job.ProgressBeforeRetry != nil:
+		// A failed retry of dead letters reverts to the earlier result.
 		return false
 	}
 	// A job can't resume while it moves files into place, because its listing of the output folder would be stale.
 	return job.oldestStage().role != roleMoveFiles
 }
 
-// keepsRetryProgress reports whether a running retry of dead letters would keep its progress if it failed now with the given
-// fault.
-func (j *job) keepsRetryProgress(fault *facts.JobFailure) bool {
+// keepsRetryProgress reports whether a running retry of dead letters would keep its progress if it failed now with the
+// given failure.
+func (j *job) keepsRetryProgress(failure *facts.JobFailure) bool {
 	switch {
-	// Either this is no retry of dead letters, or resumable decides these cases.
-	case j.ProgressBeforeRetry == nil, j.IsResultConsumedOnRead(), j.IsSendingResult(), j.oldestStage().role == roleMoveFiles:
+	case j.ProgressBeforeRetry == nil:
+		// This is no retry of dead letters.
 		return false
-	// Keep the progress, because no worker is left to remove the retry's staged files.
-	case fault.WasInterrupted:
+	case j.IsResultConsumedOnRead(), j.IsSendingResult(), j.oldestStage().role == roleMoveFiles:
+		// isResumable decides these cases.
+		return false
+	case failure.WasInterrupted:
+		// Keep the progress, because no worker is left to remove the retry's staged files.
 		return true
-	// Discard the progress, because the retry's staged files may be lost.
-	case fault.Class == model.ClassInputMissing, fault.Class == model.ClassIneligible:
+	case failure.Class == model.ClassInputMissing, failure.Class == model.ClassIneligible:
+		// Discard the progress, because the retry's staged files may be lost.
 		return false
 	}
 	return j.Stages[0].IsComplete() && slices.ContainsFunc(j.Plan.Stages, model.RunsUserCode)
@@ -475,17 +533,19 @@ func (j *job) keepsRetryProgress(fault *facts.JobFailure) bool {
 // endInterruptedLocalJob ends a job that was still running when the previous process of a local run stopped. The caller
 // then continues the job with a retry, which allows changing the job before any batch runs.
 func (l *Ledger) endInterruptedLocalJob(job *job) {
-	hasStarted := func(stage *stage) bool {
+	isStream := job.Settings.IsStream || job.oldestStage().isUnbounded()
+	if isStream || job.oldestStage().role == roleMoveFiles || job.AwaitsUploads || job.PlanOnly {
+		return // leave the job running, because a retry could not continue it
+	}
+
+	usedOnlyAttempt := func(stage *stage) bool {
 		return stage.isAtMostOnce() && len(stage.durable.AtMostOnceStarts.List)+len(stage.durable.FailedRanges.List) > 0
 	}
-	switch {
-	// Leave the job running, because a retry could not continue it.
-	case job.Settings.IsStream, job.oldestStage().isUnbounded(), job.oldestStage().role == roleMoveFiles, job.AwaitsUploads, job.PlanOnly:
-	case job.findStage(hasStarted) != nil:
+	if job.findStage(usedOnlyAttempt) != nil {
 		l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassExpired, Reason: reasonRerunForbidden, WasInterrupted: true})
-	default:
-		l.endJob(job, state.PhaseCancelled, &facts.JobFailure{Class: model.ClassCancelled, Reason: "interrupted", WasInterrupted: true})
+		return
 	}
+	l.endJob(job, state.PhaseCancelled, &facts.JobFailure{Class: model.ClassCancelled, Reason: "interrupted", WasInterrupted: true})
 }
 
 // releaseEndedJob releases the leases and outputs of an ended job, and schedules its expiry.
@@ -493,11 +553,13 @@ func (l *Ledger) releaseEndedJob(job *job) {
 	for _, stage := range job.openStages {
 		l.saveStageFindings(stage)
 	}
+
 	l.cancelAllBatches(job, "the job has ended")
 	delete(l.liveJobs, job.ID)
 	l.archiveJobHistory(job)
 	l.counters.countEndedJob(job.PublicState())
-	l.requeueJob(job)
+
+	l.requeueJob(job) // removes the job from its queue, now that it isn't live
 	for _, stage := range job.openStages {
 		l.releaseStage(stage)
 	}
@@ -506,11 +568,13 @@ func (l *Ledger) releaseEndedJob(job *job) {
 	if job.user.liveJobCount == 0 {
 		delete(l.usersByName, job.user.name)
 	}
+
 	l.announceJobEnd(job.Job)
 	l.spillEndedJobOutputs(job.Job)
 	l.scheduleJobExpiry(l.defaultJobExpiry(job.Job))
 	l.adjustPrunableCount(job.Job, 1)
 	l.pruneEndedJobs()
+
 	l.maybeSweepOrphanedTimers()
 	l.propagateEndToLinkedJobs(job)
 }
@@ -522,8 +586,8 @@ func (l *Ledger) announceJobEnd(job *state.Job) {
 	keepsResult, keepsDeadLetters := job.NeedsResultOrDeadLetters()
 	if keepsDeadLetters && !keepsResult {
 		for i := range job.Stages {
-			l.emitWhenDurable(DropStageOutputs{job.ID, i})
+			l.emitWhenDurable(DropStageOutputs{Job: job.ID, Stage: i})
 		}
 	}
-	l.emitWhenDurable(AnnounceJobEnded{job.ID, job.Phase, !keepsResult && !keepsDeadLetters})
+	l.emitWhenDurable(AnnounceJobEnded{Job: job.ID, Phase: job.Phase, DropOutputs: !keepsResult && !keepsDeadLetters})
 }

@@ -13,18 +13,20 @@ import (
 // unlimitedConcurrency stands for no concurrency limit. It is larger than the number of slots on any worker.
 const unlimitedConcurrency = 1 << 16
 
-// stageBatchLimits returns the limits of a stage's batches. If several steps run in the same batches, the lowest of their
-// concurrencies applies. The exception is a cluster with only one worker, where the worker can enforce each step's
-// concurrency exactly.
+// stageBatchLimits returns the limits of a stage's batches. If several steps run in the same batches, the lowest of
+// their concurrencies applies. The exception is a cluster with only one worker, where the worker can enforce each
+// step's concurrency exactly.
 func (l *Ledger) stageBatchLimits(stage *stage) *pb.StepLimits {
 	stepLimits := stage.job.stepLimits
 	limits := stepLimits.OfBatches(stage.plan)
-	switch {
-	case !l.cfg.SingleWorker || !stepLimits.Uneven(stage.plan):
-	// Slot sharers take no slots, so only this limit bounds the number of the stage's leases.
-	case stage.plan.GetCalls().GetShared():
+	if !l.cfg.SingleWorker || !stepLimits.Uneven(stage.plan) {
+		return limits
+	}
+
+	if stage.plan.GetCalls().GetShared() {
+		// Slot sharers take no slots, so only this limit bounds the number of the stage's leases.
 		limits.Concurrency = stepLimits.OfCalls(stage.plan).Concurrency
-	default:
+	} else {
 		limits.Concurrency = unlimitedConcurrency
 	}
 	return limits
@@ -35,7 +37,8 @@ func (s *stage) configuredMaxAttempts() uint32 { return s.job.MaxAttempts(s.limi
 
 // leasesAgainstConcurrency returns the number of leases that count against the stage's concurrency limit.
 func (s *stage) leasesAgainstConcurrency() int {
-	if len(s.userSteps) > 0 && s.role != roleStream || s.inPipeline() {
+	hasOwnLimit := (len(s.userSteps) > 0 && s.role != roleStream) || s.inPipeline()
+	if hasOwnLimit {
 		return s.leaseCount
 	}
 	return s.job.leaseCount
@@ -55,14 +58,16 @@ func (l *Ledger) usesAllCores(stage *stage, worker *workers.Worker) bool {
 	if !hasAddedSlots || stage.concurrencyLimit() > 0 || stage.needs.GPUs > 0 {
 		return false
 	}
-	if !stage.inPipeline() && !slices.ContainsFunc(stage.job.stepLimits, func(own *pb.StepLimits) bool { return own.GetConcurrency() > 0 }) {
+	setsConcurrency := func(limits *pb.StepLimits) bool { return limits.GetConcurrency() > 0 }
+	if !stage.inPipeline() && !slices.ContainsFunc(stage.job.stepLimits, setsConcurrency) {
 		return false
 	}
-	taken := 0
+
+	slotsInUse := 0
 	for _, lease := range l.loadsByWorker[worker].leases {
 		if lease.batch.stage == stage {
-			taken += lease.slots
+			slotsInUse += lease.slots
 		}
 	}
-	return taken >= worker.Cores
+	return slotsInUse >= worker.Cores
 }

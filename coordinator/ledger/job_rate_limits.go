@@ -10,6 +10,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A step's rate limit applies to the whole cluster, so the ledger enforces it centrally, in two parts:
+//
+//   - A rateLimiter paces the calls. A worker requests permits before it calls the user's code, and the limiter
+//     grants one permit per interval, in the order of the requests.
+//   - A rateThrottle limits the stage's leases, so that calls that wait for permits don't occupy the whole fleet.
+
 // RateBurstWindow is how much unused time a rate limit can save up for later calls. It makes up for the round trips to
 // the workers, and it bounds the size of a burst.
 const RateBurstWindow = 40 * time.Millisecond
@@ -37,7 +43,7 @@ func (j *job) delayFirstPermits(now model.Time) {
 	}
 }
 
-// rateLimiterForStep returns the rate of a step, or nil if it has none.
+// rateLimiterForStep returns the rate limiter of a step, or nil if it has none.
 func (j *job) rateLimiterForStep(step uint32) *rateLimiter {
 	if step >= uint32(len(j.stepRateLimiters)) || j.stepRateLimiters[step].interval == 0 {
 		return nil
@@ -47,35 +53,44 @@ func (j *job) rateLimiterForStep(step uint32) *rateLimiter {
 
 // stageContainingStep returns the open stage that contains a step, or the oldest open stage if none does.
 func (j *job) stageContainingStep(step uint32) *stage {
-	return j.openStages[max(slices.IndexFunc(j.openStages, func(stage *stage) bool { return stage.hasStep(step) }), 0)]
+	i := slices.IndexFunc(j.openStages, func(stage *stage) bool { return stage.hasStep(step) })
+	return j.openStages[max(i, 0)]
 }
 
 // hasStep reports whether the stage contains the step with the given number. A stage without a program or function
 // counts as containing step 0.
 func (s *stage) hasStep(step uint32) bool {
-	return step == 0 && len(s.userSteps) == 0 || slices.ContainsFunc(s.userSteps, func(s *workpb.Step) bool { return s.JobStage == step })
+	if len(s.userSteps) == 0 {
+		return step == 0
+	}
+	return slices.ContainsFunc(s.userSteps, func(userStep *workpb.Step) bool { return userStep.JobStage == step })
 }
 
-// handlePermitsRequested queues a worker's request for permits. If the worker already has a request in the queue, the new
-// request takes over its place.
+// handlePermitsRequested queues a worker's request for permits. If the worker already has a request in the queue, the
+// new request takes over its place.
 func (l *Ledger) handlePermitsRequested(e PermitsRequested) {
 	job := l.liveJobs[e.Job]
-	if job == nil || job.rateLimiterForStep(e.Step) == nil || !l.hasJobLeaseOn(job, l.fleet.GetInSession(e.Worker, e.Session)) {
+	if job == nil {
 		return
 	}
 	limiter := job.rateLimiterForStep(e.Step)
-	if i := slices.IndexFunc(limiter.pendingRequests, func(a PermitsRequested) bool { return a.Worker == e.Worker }); i >= 0 {
+	if limiter == nil || !l.hasJobLeaseOn(job, l.fleet.GetInSession(e.Worker, e.Session)) {
+		return
+	}
+
+	isFromSameWorker := func(request PermitsRequested) bool { return request.Worker == e.Worker }
+	if i := slices.IndexFunc(limiter.pendingRequests, isFromSameWorker); i >= 0 {
 		limiter.pendingRequests[i] = e
 		return
 	}
-	// If other requests are queued, a timer is already set for them.
 	limiter.pendingRequests = append(limiter.pendingRequests, e)
-	if len(limiter.pendingRequests) == 1 {
-		// Round the slack down to whole intervals, so that with a low rate, calls are always a full interval
-		// apart.
-		limiter.nextPermitAt = max(limiter.nextPermitAt, l.now.Add(-RateBurstWindow.Truncate(limiter.interval)))
-		l.grantDuePermits(job, e.Step)
+	if len(limiter.pendingRequests) > 1 {
+		return // a timer is already set for the earlier requests
 	}
+
+	// Round the burst window down to whole intervals, so that with a low rate, calls are always a full interval apart.
+	limiter.nextPermitAt = max(limiter.nextPermitAt, l.now.Add(-RateBurstWindow.Truncate(limiter.interval)))
+	l.grantDuePermits(job, e.Step)
 }
 
 // grantDuePermits grants the permits that are due to the queued requests, in order. It sets a timer for the remaining
@@ -83,23 +98,28 @@ func (l *Ledger) handlePermitsRequested(e PermitsRequested) {
 func (l *Ledger) grantDuePermits(limited *job, step uint32) {
 	limiter := &limited.stepRateLimiters[step]
 	limiter.nextPermitAt = max(limiter.nextPermitAt, l.now.Add(-RateBurstWindow))
-	for ; len(limiter.pendingRequests) > 0 && limiter.nextPermitAt <= l.now; limiter.pendingRequests = limiter.pendingRequests[1:] {
+
+	for limiter.hasWaitingCall() && limiter.nextPermitAt <= l.now {
 		request := limiter.pendingRequests[0]
+		limiter.pendingRequests = limiter.pendingRequests[1:]
 		if !l.hasJobLeaseOn(limited, l.fleet.GetInSession(request.Worker, request.Session)) {
 			continue
 		}
+
 		due := 1 + int(l.now.Sub(limiter.nextPermitAt)/limiter.interval)
 		calls := min(request.Calls, due)
 		// If no other worker is waiting, grant some spare permits too. They save round trips when the function is
 		// fast.
-		if len(limiter.pendingRequests) == 1 {
+		if !limiter.hasWaitingCall() {
 			calls += (due - calls) / 2
 		}
+
 		limiter.nextPermitAt = limiter.nextPermitAt.Add(time.Duration(calls) * limiter.interval)
 		limited.stageContainingStep(step).permittedCallsByStep[step] += calls
-		l.emit(PermitCalls{request.Worker, request.Session, limited.ID, step, calls})
+		l.emit(PermitCalls{Worker: request.Worker, Session: request.Session, Job: limited.ID, Step: step, Calls: calls})
 	}
-	if len(limiter.pendingRequests) > 0 {
+
+	if limiter.hasWaitingCall() {
 		l.setJobTimer(limited, limiter.nextPermitAt, func(job *job) { l.grantDuePermits(job, step) })
 	}
 }
@@ -109,15 +129,15 @@ func (l *Ledger) grantDuePermits(limited *job, step uint32) {
 // lease ends while another call is waiting. For example, calls of 5 s at one call per second gain a lease each second,
 // until the first call ends and its slot can use the next permit.
 type rateThrottle struct {
-	limiters    []*rateLimiter // the rates of the stage's steps; without any, the stage is never throttled
+	limiters    []*rateLimiter // those of the stage's steps; without any, the stage is never throttled
 	extraLeases int            // how many leases the stage may have besides its first
-	// nextRaiseAt is the earliest time at which the limit may rise again, which gives the newest lease one interval to ask
-	// for its permit. It is 0 until that lease is granted.
+	// nextRaiseAt is the earliest time at which the limit may rise again, which gives the newest lease one interval to
+	// ask for its permit. It is 0 until that lease is granted.
 	nextRaiseAt  model.Time
 	timerFiresAt model.Time // when tryRelaxThrottle's latest timer fires
 }
 
-// initThrottle finds the rates that apply to a stage.
+// initThrottle finds the rate limiters that apply to a stage.
 func (s *stage) initThrottle() {
 	for _, step := range s.userSteps {
 		if r := s.job.rateLimiterForStep(step.JobStage); r != nil && s.runsSteps() {
@@ -136,7 +156,7 @@ func (s *stage) leasesWithSlots() int {
 
 // isThrottled reports whether the stage has all the slots that its rates need. A stream always needs its driver.
 func (s *stage) isThrottled() bool {
-	if len(s.throttle.limiters) == 0 || s.role == roleStream && s.driverLease() == nil {
+	if len(s.throttle.limiters) == 0 || (s.role == roleStream && s.driverLease() == nil) {
 		return false
 	}
 	return s.leasesWithSlots() > s.throttle.extraLeases
@@ -146,7 +166,8 @@ func (s *stage) isThrottled() bool {
 func (r *rateLimiter) hasWaitingCall() bool { return len(r.pendingRequests) > 0 }
 
 // permitUnusedAt returns when a permit counts as unused, unless another call asks for it first. At a high rate, permits
-// become due while a worker's next request is still on its way, so that request gets half of the slack to arrive.
+// become due while a worker's next request is still on its way, so that request gets half of the burst window to
+// arrive.
 func (r *rateLimiter) permitUnusedAt() model.Time {
 	at := r.nextPermitAt.Add(RateBurstWindow.Truncate(r.interval) / 2)
 	if r.hasWaitingCall() {
@@ -177,8 +198,8 @@ func (l *Ledger) tryRelaxThrottle(stage *stage) {
 	}
 }
 
-// tryTightenThrottle is called when a lease has ended. If a call is already waiting for the next permit, it prevents the
-// lease from being replaced.
+// tryTightenThrottle is called when a lease has ended. If a call is already waiting for the next permit, it prevents
+// the lease from being replaced.
 func (s *stage) tryTightenThrottle() {
 	if slices.ContainsFunc(s.throttle.limiters, (*rateLimiter).hasWaitingCall) {
 		s.throttle.extraLeases = max(s.leasesWithSlots()-1, 0)
@@ -187,5 +208,6 @@ func (s *stage) tryTightenThrottle() {
 
 // hasJobLeaseOn reports whether a job has a lease on a worker. The worker may be nil.
 func (l *Ledger) hasJobLeaseOn(job *job, worker *workers.Worker) bool {
-	return worker != nil && slices.ContainsFunc(l.loadsByWorker[worker].leases, func(lease *lease) bool { return lease.batch.stage.job == job })
+	belongsToJob := func(lease *lease) bool { return lease.batch.stage.job == job }
+	return worker != nil && slices.ContainsFunc(l.loadsByWorker[worker].leases, belongsToJob)
 }

@@ -43,11 +43,12 @@ func (l *Ledger) closeInheritedReaders() {
 	}
 }
 
-func (l *Ledger) logReadingState(id model.JobID, reading bool) {
-	l.logFact(&facts.HasReadersSet{Job: uint64(id), HasReaders: reading, At: int64(l.now)})
+func (l *Ledger) logReadingState(id model.JobID, hasReaders bool) {
+	l.logFact(&facts.HasReadersSet{Job: uint64(id), HasReaders: hasReaders, At: int64(l.now)})
 }
 
-// retentionCheckInterval is how often the ledger checks whether an ended job must still be kept for its bookmark or for a retry.
+// retentionCheckInterval is how often the ledger checks whether an ended job must still be kept for its bookmark or for
+// a retry.
 const retentionCheckInterval = time.Minute
 
 // defaultJobExpiry returns when an ended job is forgotten if it can't be retried.
@@ -55,22 +56,24 @@ func (l *Ledger) defaultJobExpiry(job *state.Job) model.Time {
 	return l.jobExpiryWithMinRetention(job, 0)
 }
 
-// jobExpiryWithMinRetention returns the expiry of an ended job whose keep time is raised to atLeast. The expiry is postponed again
-// and again while the job has a reader, is kept for its bookmark, or is a failed stream.
+// jobExpiryWithMinRetention returns the expiry of an ended job whose retention is raised to minRetention. The expiry is
+// postponed again and again while the job has a reader, is kept for its bookmark, or is a failed stream.
 func (l *Ledger) jobExpiryWithMinRetention(job *state.Job, minRetention time.Duration) model.Time {
 	retention := l.cfg.JobRetention
 	if own := job.Settings.Retention.AsDuration(); own > 0 {
 		retention = own
 	}
 	expiresAt := job.EndedAt.Add(max(retention, minRetention))
-	lastRead := job.ReadersChangedAt
-	switch {
-	case job.IsRetainedForBookmark(), job.IsStreamAwaitingRetry():
+	if job.IsRetainedForBookmark() || job.IsStreamAwaitingRetry() {
 		return max(expiresAt, l.now.Add(retentionCheckInterval))
-	case job.HasReaders:
-		lastRead = l.now
-	case lastRead == 0:
+	}
+
+	lastReadAt := job.ReadersChangedAt
+	if job.HasReaders {
+		lastReadAt = l.now
+	} else if lastReadAt == 0 { // never read
 		return expiresAt
 	}
-	return min(max(expiresAt, lastRead.Add(l.cfg.RetentionAfterRead)), expiresAt.Add(l.cfg.MaxRetentionExtension))
+	extendedTo := max(expiresAt, lastReadAt.Add(l.cfg.RetentionAfterRead))
+	return min(extendedTo, expiresAt.Add(l.cfg.MaxRetentionExtension))
 }

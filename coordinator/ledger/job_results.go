@@ -9,28 +9,39 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// Small outputs are stored inline in facts. Neighbouring small outputs are joined into an inline group. When an inline group is
-// full, it is spilled, that is, moved into an object in the store. When a job with a large result ends, its
-// remaining inline groups are spilled too. This keeps the state small, and a million tiny batches need only a few objects.
+// Small outputs are stored inline in facts, and neighbouring ones are joined into an inline group. To keep the state
+// small, a full group is spilled, that is, moved into an object in the store. When a job with a large result ends, its
+// remaining groups are spilled too. A million tiny batches therefore need only a few objects.
+//
+// A spill is asynchronous: the ledger emits SpillOutputs, and logs the new object when OutputSpilled arrives. The
+// second half of this file deletes outputs that a client has consumed or dropped.
 
-// spillGroupIfFull moves the inline group of small outputs at a position into an object, if the inline group is full.
+// spillGroupIfFull spills the inline group at a position, if it is full.
 func (l *Ledger) spillGroupIfFull(stage *stage, at model.Position) {
-	if i := stage.durable.DoneRanges.FirstEndingAfter(at); i < len(stage.durable.DoneRanges.List) {
-		l.spillInlineGroup(stage, stage.index, &stage.durable.DoneRanges.List[i], state.MaxInlineGroupBytes)
+	done := &stage.durable.DoneRanges
+	if i := done.FirstEndingAfter(at); i < len(done.List) {
+		l.spillInlineGroup(stage, stage.index, &done.List[i], state.MaxInlineGroupBytes)
 	}
 }
 
-// spillInlineGroup moves an inline group of small outputs into an object, if the inline group has at least the given size.
+// spillInlineGroup spills an inline group if it has at least minBytes, and is not being spilled already.
 func (l *Ledger) spillInlineGroup(stage *stage, stageIndex int, span *state.OutputSpan, minBytes int) {
 	start := model.Range{Stage: stageIndex, From: span.From}
 	if span.Value.GetObject() != "" || len(span.Value.GetInlineData()) < max(minBytes, 1) || stage.spillsInProgress[start] {
 		return
 	}
+
 	if stage.spillsInProgress == nil {
 		stage.spillsInProgress = map[model.Range]bool{}
 	}
 	stage.spillsInProgress[start] = true
-	l.emit(SpillOutputs{model.Range{Job: stage.job.ID, Stage: stageIndex, From: span.From, To: span.To}, span.Value.GetInlineData()})
+	l.emitSpill(stage.job.ID, stageIndex, span)
+}
+
+// emitSpill orders the shell to write a span's inline data to an object.
+func (l *Ledger) emitSpill(id model.JobID, stageIndex int, span *state.OutputSpan) {
+	r := model.Range{Job: id, Stage: stageIndex, From: span.From, To: span.To}
+	l.emit(SpillOutputs{Range: r, Data: span.Value.GetInlineData()})
 }
 
 // spillEndedJobOutputs moves the remaining inline outputs of an ended job into objects.
@@ -40,47 +51,61 @@ func (l *Ledger) spillEndedJobOutputs(job *state.Job) {
 		for i, durable := range job.Stages {
 			l.spillStageOutputs(job.ID, i, durable)
 		}
-	} else if result, _ := job.NeedsResultOrDeadLetters(); result && job.ResultStage() != nil && !job.Settings.ReadOnce {
+		return
+	}
+
+	needsResult, _ := job.NeedsResultOrDeadLetters()
+	if needsResult && job.ResultStage() != nil && !job.Settings.ReadOnce {
 		l.spillStageOutputs(job.ID, job.ResultStageIndex(), job.ResultStage())
 	}
 }
 
 // spillStageOutputs moves a stage's inline outputs into objects, if they exceed MaxInlineResultBytes in total.
 func (l *Ledger) spillStageOutputs(id model.JobID, index int, durable *state.Stage) {
-	bytes := 0
-	for i := range durable.DoneRanges.List {
-		bytes += len(durable.DoneRanges.List[i].Value.GetInlineData())
+	spans := durable.DoneRanges.List
+	inlineBytes := 0
+	for i := range spans {
+		inlineBytes += len(spans[i].Value.GetInlineData())
 	}
-	for i := range durable.DoneRanges.List {
-		if span := &durable.DoneRanges.List[i]; len(span.Value.GetInlineData()) > 0 && bytes > l.cfg.MaxInlineResultBytes {
-			l.emit(SpillOutputs{model.Range{Job: id, Stage: index, From: span.From, To: span.To}, span.Value.GetInlineData()})
+	if inlineBytes <= l.cfg.MaxInlineResultBytes {
+		return
+	}
+
+	for i := range spans {
+		if span := &spans[i]; len(span.Value.GetInlineData()) > 0 {
+			l.emitSpill(id, index, span)
 		}
 	}
 }
 
 // spillDeadLetters moves a job's inline dead letters into objects, one object for each full inline group.
 func (l *Ledger) spillDeadLetters(job *job) {
-	for i := job.DeadLetters.DoneRanges.FirstEndingAfter(job.deadLettersSpilledUpTo); i < len(job.DeadLetters.DoneRanges.List); i++ {
-		if span := &job.DeadLetters.DoneRanges.List[i]; len(span.Value.GetInlineData()) >= state.MaxInlineGroupBytes {
+	done := &job.DeadLetters.DoneRanges
+	for i := done.FirstEndingAfter(job.deadLettersSpilledUpTo); i < len(done.List); i++ {
+		if span := &done.List[i]; len(span.Value.GetInlineData()) >= state.MaxInlineGroupBytes {
 			job.deadLettersSpilledUpTo = span.To
-			l.emit(SpillOutputs{model.Range{Job: job.ID, Stage: state.DeadLetterStage, From: span.From, To: span.To}, span.Value.GetInlineData()})
+			l.emitSpill(job.ID, state.DeadLetterStage, span)
 		}
 	}
 }
 
+// handleOutputSpilled replaces an inline group by the object to which it was written, and resumes any stage that was
+// waiting for that.
 func (l *Ledger) handleOutputSpilled(e OutputSpilled) {
 	job := l.state.Job(e.Range.Job)
 	if job == nil || !jobNeedsOutputs(job, e.Range) {
-		l.emitWhenDurable(DropObjects{[]string{e.Object}})
+		l.emitWhenDurable(DropObjects{Objects: []string{e.Object}})
 		return
 	}
+
 	// The new object is useless if the inline group has grown since it was spilled, or was spilled twice.
 	if !bytes.Equal(job.InlineData(e.Range), e.Data) {
 		if e.Range.Stage != state.DeadLetterStage && !l.state.ReferencesOutput(e.Range, e.Object) {
-			l.emitWhenDurable(DropObjects{[]string{e.Object}})
+			l.emitWhenDurable(DropObjects{Objects: []string{e.Object}})
 		}
 		return
 	}
+
 	l.logFact(&facts.OutputsPacked{Range: e.Range.Proto(), Object: e.Object})
 	if live := l.liveJobs[job.ID]; live != nil {
 		for _, stage := range live.openStages {
@@ -100,25 +125,29 @@ func jobNeedsOutputs(job *state.Job, r model.Range) bool {
 	return !job.Phase.HasEnded() || job.IsResumable || job.ResultStageIndex() == r.Stage
 }
 
-// handleDeadLettersDropped deletes a job's dead letters. It deletes objects by name and not by folder, because workers may
-// be writing new letters.
+// handleDeadLettersDropped deletes a job's dead letters. It deletes objects by name and not by folder, because workers
+// may be writing new dead letters.
 func (l *Ledger) handleDeadLettersDropped(e DeadLettersDropped) ResponseCode {
 	job := l.state.Job(e.Job)
 	if job == nil {
 		return ResponseJobNotFound
 	}
-	if len(job.DeadLetters.DoneRanges.List) > 0 {
-		l.dropOutputs(job.DeadLetters.DoneRanges.List, 0, endOfInput)
-		kept, _ := job.NeedsResultOrDeadLetters()
-		// Also delete the outputs of the earlier stages, which were kept only for a retry of the dead letters.
+	if len(job.DeadLetters.DoneRanges.List) == 0 {
+		return ResponseOK
+	}
+	l.dropOutputs(job.DeadLetters.DoneRanges.List, 0, endOfInput)
+
+	// Also delete the outputs of the earlier stages, if they were kept only for a retry of the dead letters.
+	needsResult, _ := job.NeedsResultOrDeadLetters()
+	if needsResult && job.Phase == state.PhaseDone && job.CanRetryDeadLetters() {
 		for i := range cmp.Or(job.ResultStageIndex(), len(job.Stages)) {
-			forRetry := kept && job.Phase == state.PhaseDone && job.CanRetryDeadLetters()
-			if forRetry && !job.KeepsOutputsForClient(i) {
-				l.emitWhenDurable(DropStageOutputs{job.ID, i})
+			if !job.KeepsOutputsForClient(i) {
+				l.emitWhenDurable(DropStageOutputs{Job: job.ID, Stage: i})
 			}
 		}
-		l.logFact(&facts.DeadLettersDropped{Job: uint64(job.ID)})
 	}
+
+	l.logFact(&facts.DeadLettersDropped{Job: uint64(job.ID)})
 	return ResponseOK
 }
 
@@ -131,7 +160,7 @@ func (l *Ledger) dropOutputs(list []state.OutputSpan, from, to model.Position) {
 		}
 	}
 	if len(objects) > 0 {
-		l.emitWhenDurable(DropObjects{objects}) // delete in the store too: a shuffle server may have moved its objects there
+		l.emitWhenDurable(DropObjects{Objects: objects}) // delete in the store too: a shuffle server may have moved its objects there
 	}
 	l.dropLocalOutputs(list, from, to)
 }
@@ -158,21 +187,29 @@ func (l *Ledger) handleResultConsumed(e ResultConsumed) {
 		l.retainConsumedResult(l.liveJobs[job.ID], e.To)
 		return
 	}
+
 	l.dropOutputs(job.ResultStage().DoneRanges.List, 0, e.To)
-	l.logFact(&facts.ResultRead{Range: model.Range{Job: job.ID, Stage: job.ResultStageIndex(), From: job.ResultReadPosition, To: e.To}.Proto()})
+	consumed := model.Range{Job: job.ID, Stage: job.ResultStageIndex(), From: job.ResultReadPosition, To: e.To}
+	l.logFact(&facts.ResultRead{Range: consumed.Proto()})
 	if live := l.liveJobs[job.ID]; live != nil {
 		l.requeueJob(live)
 	}
 }
 
-// retainConsumedResult keeps the outputs of a live job that its client has already read. It spills small outputs into objects,
-// because they would otherwise fill the memory.
+// retainConsumedResult keeps the outputs of a live job that its client has already read. It spills small outputs into
+// objects, because they would otherwise fill the memory.
 func (l *Ledger) retainConsumedResult(job *job, to model.Position) {
-	if job == nil || job.openStageAt(job.ResultStageIndex()) == nil || to <= job.resultRetainedUpTo {
+	if job == nil {
 		return
 	}
 	stage := job.openStageAt(job.ResultStageIndex())
-	l.logFact(&facts.ResultRead{Range: model.Range{Job: job.ID, Stage: stage.index, From: job.resultRetainedUpTo, To: to}.Proto(), RetainsOutputs: true})
+	if stage == nil || to <= job.resultRetainedUpTo {
+		return
+	}
+
+	consumed := model.Range{Job: job.ID, Stage: stage.index, From: job.resultRetainedUpTo, To: to}
+	l.logFact(&facts.ResultRead{Range: consumed.Proto(), RetainsOutputs: true})
+
 	done := &stage.durable.DoneRanges
 	for i := done.FirstEndingAfter(job.resultRetainedUpTo - 1); i < len(done.List) && done.List[i].To <= to; i++ {
 		l.spillInlineGroup(stage, stage.index, &done.List[i], state.MaxInlineGroupBytes)

@@ -8,22 +8,22 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
-// A job that can be retried stays for RetriableJobRetention, because its finished calls may have been costly. After its
-// usual expiry, such a job is overdue, and stays only while there is room. So the longer time never causes a refusal
-// that lasts, and costs nothing once the job can't be retried any more.
+// A job that can be retried is kept for RetriableJobRetention, because its finished calls may have been costly. After
+// its default expiry, such a job is overdue, and is kept only while memory and the store have spare capacity. The
+// longer retention therefore never blocks new jobs for long. It ends as soon as the job can't be retried any more.
 
-// overdueJobMemoryDivisor limits the memory of all overdue jobs to a quarter of MaxJobMemoryBytes. One user may fill half of MaxJobMemoryBytes,
-// so every user has room left for new jobs.
+// overdueJobMemoryDivisor limits the memory of all overdue jobs to a quarter of MaxJobMemoryBytes. One user may fill
+// half of MaxJobMemoryBytes, so every user has room left for new jobs.
 const overdueJobMemoryDivisor = 4
 
-// isKeptForRetry reports whether RetriableJobRetention applies to an ended job. A job's own keep time has precedence, and a
-// job that a bookmark or a stream waits for doesn't expire at all.
+// isKeptForRetry reports whether RetriableJobRetention applies to an ended job. A job's own retention has precedence,
+// and a job that a bookmark or a stream waits for doesn't expire at all.
 func isKeptForRetry(job *state.Job) bool {
 	hasOwnRule := job.Settings.Retention.AsDuration() > 0 || job.IsRetainedForBookmark() || job.IsStreamAwaitingRetry()
 	return job.CanReopen() && job.SupersededBy == 0 && !hasOwnRule
 }
 
-// jobExpiresAt returns when an ended job will be forgotten, unless it is read again or has to make room.
+// jobExpiresAt returns when an ended job will be forgotten, unless it is read again or is evicted.
 func (l *Ledger) jobExpiresAt(job *state.Job) model.Time {
 	if isKeptForRetry(job) {
 		return l.jobExpiryWithMinRetention(job, l.cfg.RetriableJobRetention)
@@ -38,12 +38,14 @@ func (l *Ledger) markStoreFull() { l.storeFullUntil = l.now.Add(retentionCheckIn
 // forgets the job with the largest outputs. It forgets only one such job, because the store frees the space later.
 func (l *Ledger) evictOverdueJobs(overdue []*state.Job) {
 	overdue = slices.DeleteFunc(overdue, func(job *state.Job) bool { return job.HasReaders })
+
 	if len(overdue) > 0 && l.now <= l.storeFullUntil {
 		l.storeFullUntil = 0
 		largest := slices.MaxFunc(overdue, func(a, b *state.Job) int { return cmp.Compare(a.StoredBytes(), b.StoredBytes()) })
 		l.forgetJob(largest)
 		overdue = slices.DeleteFunc(overdue, func(job *state.Job) bool { return job == largest })
 	}
+
 	slices.SortStableFunc(overdue, func(a, b *state.Job) int { return cmp.Compare(jobMemoryBytes(a), jobMemoryBytes(b)) })
 	bytesLeft := l.cfg.MaxJobMemoryBytes / overdueJobMemoryDivisor
 	for _, job := range overdue {

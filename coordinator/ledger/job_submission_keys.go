@@ -10,7 +10,9 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// A submission's key outlives its job, so that a repeated submission doesn't run the job again.
+// A client can attach a key to a submission to make it idempotent. The key outlives its job, so that a repeated
+// submission doesn't run the job again even after the job has been forgotten. Such keys are dropped when their own
+// retention has passed, or when there are more than MaxSubmissionKeys of them.
 
 // keyExpiryInterval is the shortest interval between searches for expired keys.
 const keyExpiryInterval = time.Minute
@@ -30,6 +32,7 @@ func (l *Ledger) expireSubmissionKeys() (next model.Time) {
 	return next
 }
 
+// keyExpiresAt returns when a key expires. Its retention begins only when its job is forgotten.
 func (l *Ledger) keyExpiresAt(k *state.SubmissionKey) model.Time {
 	switch {
 	case k.JobForgottenAt == 0:
@@ -40,39 +43,46 @@ func (l *Ledger) keyExpiresAt(k *state.SubmissionKey) model.Time {
 	return k.JobForgottenAt.Add(l.cfg.KeyRetention)
 }
 
-// pruneSubmissionKeys enforces MaxSubmissionKeys, the limit on the submission keys of forgotten jobs. It drops temporary keys first.
-// It then drops the oldest keys of the user with the most keys, so that one user can't push out another user's
-// keys.
+// pruneSubmissionKeys enforces MaxSubmissionKeys, the limit on the submission keys of forgotten jobs. It drops
+// temporary keys first. It then drops the oldest keys of the user with the most keys, so that one user can't push out
+// another user's keys.
 func (l *Ledger) pruneSubmissionKeys() {
 	// Each known job has at most one key, so this difference is a quick lower bound on the keys of forgotten jobs.
 	if len(l.state.SubmissionKeys)-len(l.state.Jobs) <= l.cfg.MaxSubmissionKeys {
 		return
 	}
+
 	type rankedKey struct {
 		key           *state.SubmissionKey
 		newerKeyCount int // how many newer keys of the same kind the user has
 	}
 	var temporary, userChosen []rankedKey
-	temporaryOf := map[string]int{}
-	chosenOf := map[string]int{}
+	temporaryCountByUser := map[string]int{}
+	chosenCountByUser := map[string]int{}
 	for _, k := range slices.Backward(l.state.SubmissionKeys) {
 		switch {
 		case k.JobForgottenAt == 0:
+			continue
 		case k.IsTemporary:
-			temporary = append(temporary, rankedKey{k, temporaryOf[k.User]})
-			temporaryOf[k.User]++
+			temporary = append(temporary, rankedKey{key: k, newerKeyCount: temporaryCountByUser[k.User]})
+			temporaryCountByUser[k.User]++
 		default:
-			userChosen = append(userChosen, rankedKey{k, chosenOf[k.User]})
-			chosenOf[k.User]++
+			userChosen = append(userChosen, rankedKey{key: k, newerKeyCount: chosenCountByUser[k.User]})
+			chosenCountByUser[k.User]++
 		}
 	}
+
+	// Put the keys to keep first: every user's newest key, then every user's second newest, and so on.
 	staysLonger := func(a, b rankedKey) int {
 		return cmp.Or(cmp.Compare(a.newerKeyCount, b.newerKeyCount), cmp.Compare(b.key.Job, a.key.Job))
 	}
 	slices.SortFunc(userChosen, staysLonger)
 	slices.SortFunc(temporary, staysLonger)
+
+	ranked := append(userChosen, temporary...)
+	keepCount := l.cfg.MaxSubmissionKeys - l.cfg.MaxSubmissionKeys/pruneHeadroomDivisor
 	var excess []*state.SubmissionKey
-	for _, r := range append(userChosen, temporary...)[l.cfg.MaxSubmissionKeys-l.cfg.MaxSubmissionKeys/pruneHeadroomDivisor:] {
+	for _, r := range ranked[keepCount:] {
 		excess = append(excess, r.key)
 	}
 	l.dropSubmissionKeys(excess)

@@ -11,7 +11,11 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// runnableChecksPerTimeout is how many times within Config.UnschedulableTimeout the ledger checks whether any worker can run a job.
+// A job that no worker can run, for example because it needs a GPU that none has, would wait forever. The ledger
+// therefore checks each live job periodically, and fails it if it has been unschedulable for too long.
+
+// runnableChecksPerTimeout is how many times within Config.UnschedulableTimeout the ledger checks whether any worker
+// can run a job.
 const runnableChecksPerTimeout = 4
 
 // scheduleRunnableCheck schedules the next check of whether any worker can run the job (failJobIfLongUnschedulable).
@@ -19,24 +23,27 @@ func (l *Ledger) scheduleRunnableCheck(job *job) {
 	l.setJobTimer(job, l.now.Add(l.cfg.UnschedulableTimeout/runnableChecksPerTimeout), l.failJobIfLongUnschedulable)
 }
 
-// failJobIfLongUnschedulable fails a job if no worker has been able to run it for the duration Config.UnschedulableTimeout.
+// failJobIfLongUnschedulable fails a job if no worker has been able to run it for the duration
+// Config.UnschedulableTimeout.
 func (l *Ledger) failJobIfLongUnschedulable(job *job) {
 	reasons := l.UnschedulableReasons(job.ID)
 	// In a cluster without workers or pools, the job keeps waiting, because workers may still be started.
-	unstarted := l.fleet.AttachedCount() == 0 && len(l.pools) == 0
-	if reasons == nil || unstarted || l.firstEligiblePool(l.peekNextBatch(l.stageToExplain(job))) != nil {
+	isClusterEmpty := l.fleet.AttachedCount() == 0 && len(l.pools) == 0
+	if reasons == nil || isClusterEmpty || l.firstEligiblePool(l.peekNextBatch(l.stageToExplain(job))) != nil {
 		job.lastRunnableAt = l.now
 	}
 	if l.now.Sub(job.lastRunnableAt) < l.cfg.UnschedulableTimeout {
 		l.scheduleRunnableCheck(job)
 		return
 	}
-	l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassIneligible, Reason: fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
-		l.cfg.UnschedulableTimeout, placement.FormatReasons(reasons))})
+
+	reason := fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
+		l.cfg.UnschedulableTimeout, placement.FormatReasons(reasons))
+	l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassIneligible, Reason: reason})
 }
 
-// UnschedulableReasons returns the reasons why no known worker could run a job's next batch, even with a free slot. It returns
-// nil if some worker could run the batch, if a pool is about to start such a worker, or if the job waits for
+// UnschedulableReasons returns the reasons why no known worker could run a job's next batch, even with a free slot. It
+// returns nil if some worker could run the batch, if a pool is about to start such a worker, or if the job waits for
 // another reason.
 func (l *Ledger) UnschedulableReasons(id model.JobID) []placement.Reason {
 	job := l.liveJobs[id]
@@ -44,9 +51,15 @@ func (l *Ledger) UnschedulableReasons(id model.JobID) []placement.Reason {
 		return nil
 	}
 	batch := l.peekNextBatch(l.stageToExplain(job))
-	if batch == nil || l.fleet.AnyWorker(func(worker *workers.Worker) bool {
+	if batch == nil {
+		return nil
+	}
+
+	// A worker that has never attached gets the benefit of the doubt, because its capabilities are still unknown.
+	mayRunBatch := func(worker *workers.Worker) bool {
 		return worker.Session == 0 || l.checkSuitabilityAndTime(batch, worker).Kind == placement.OK
-	}) {
+	}
+	if l.fleet.AnyWorker(mayRunBatch) {
 		return nil
 	}
 	if p := l.firstEligiblePool(batch); p != nil && p.Reason == "" {

@@ -36,50 +36,8 @@ type circuitBreaker struct {
 
 func (b *circuitBreaker) isClosed() bool { return b.nextTrialAt == 0 }
 
-// addFailedRange counts a range that has failed. If its error differs from the earlier errors, the count starts over.
-func (b *circuitBreaker) addFailedRange(from, to model.Position, fingerprint string) {
-	if fingerprint != b.errorFingerprint {
-		*b = circuitBreaker{errorFingerprint: fingerprint}
-	}
-	b.failedRanges.RemoveOverlapping(from, to)
-	b.failedRanges.Insert(from, to, struct{}{})
-}
-
-// hasNoSuccessThisRun reports whether no batch of the stage has succeeded since the job's start or its last retry.
-func (s *stage) hasNoSuccessThisRun() bool {
-	return s.durable.BatchCount == s.durable.BatchCountBeforeRetry
-}
-
-// countsForBreaker reports whether a failure of the batch can indicate an outage. Failures of retried dead letters
-// don't count, because these records are expected to fail again with the same error.
-func (b *batch) countsForBreaker() bool {
-	switch stage := b.stage; {
-	case !b.processesRecords() || stage.isRetryingDeadLetters() || stage.breaker.isDisabled:
-		return false
-	case stage.mayHaveOnlyBadBatches():
-		return !b.canBisect()
-	}
-	return !b.isRerunForbidden()
-}
-
-// isRetryingDeadLetters reports whether the stage may be running only former dead letters. This is true during the
-// retry of a done job. It is also true during the retry of a failed job, until a batch succeeds.
-func (s *stage) isRetryingDeadLetters() bool {
-	retriedWithoutSuccess := s.durable.BatchCountBeforeRetry > 0 && s.hasNoSuccessThisRun()
-	return s.job.ProgressBeforeRetry != nil || (retriedWithoutSuccess && s.job.allowsBadRecords())
-}
-
-// suggestsBadData reports whether a batch has probably failed because of its own data rather than an outage. That can
-// be assumed only if other batches of the stage have succeeded.
-func (b *batch) suggestsBadData() bool {
-	if b.stage.hasNoSuccessThisRun() {
-		return false
-	}
-	isPermanent := verdict.PolicyByClass[b.lastErr.class].IsDeterministic
-	isPartOfFailedBatch := b.inheritedAttempts > 0
-	othersSucceededMeanwhile := b.stage.lastSuccessAt > b.firstFailedAt
-	return isPermanent || isPartOfFailedBatch || othersSucceededMeanwhile
-}
+// maxTrialsWithoutSuccess is how many failed trials are tolerated in a stage in which no batch has succeeded.
+const maxTrialsWithoutSuccess = 1
 
 // recordBreakerFailure counts a failure. It opens the breaker after many identical errors, and doubles the cooldown
 // after a failed trial. If no batch has ever succeeded, it fails the job instead of waiting further.
@@ -119,13 +77,13 @@ func (l *Ledger) recordBreakerFailure(batch *batch, failure *pb.Failure) {
 	l.setJobTimer(stage.job, breaker.nextTrialAt, l.recheckJob)
 }
 
-// maxTrialsWithoutSuccess is how many failed trials are tolerated in a stage in which no batch has succeeded.
-const maxTrialsWithoutSuccess = 1
-
-// mayHaveOnlyBadBatches reports whether the failures so far could come from a bad record in every batch, instead of
-// from an outage. That is assumed if no batch has succeeded and the job allows bad records.
-func (s *stage) mayHaveOnlyBadBatches() bool {
-	return s.durable.BatchCount == 0 && s.job.allowsBadRecords()
+// addFailedRange counts a range that has failed. If its error differs from the earlier errors, the count starts over.
+func (b *circuitBreaker) addFailedRange(from, to model.Position, fingerprint string) {
+	if fingerprint != b.errorFingerprint {
+		*b = circuitBreaker{errorFingerprint: fingerprint}
+	}
+	b.failedRanges.RemoveOverlapping(from, to)
+	b.failedRanges.Insert(from, to, struct{}{})
 }
 
 // isBlockedByBreaker reports whether the breaker currently forbids new leases for a stage. While a trial batch runs,
@@ -163,4 +121,46 @@ func (l *Ledger) pickBreakerTrialBatch(stage *stage, worker *workers.Worker) (be
 		}
 	}
 	return best
+}
+
+// hasNoSuccessThisRun reports whether no batch of the stage has succeeded since the job's start or its last retry.
+func (s *stage) hasNoSuccessThisRun() bool {
+	return s.durable.BatchCount == s.durable.BatchCountBeforeRetry
+}
+
+// countsForBreaker reports whether a failure of the batch can indicate an outage. Failures of retried dead letters
+// don't count, because these records are expected to fail again with the same error.
+func (b *batch) countsForBreaker() bool {
+	switch stage := b.stage; {
+	case !b.processesRecords() || stage.isRetryingDeadLetters() || stage.breaker.isDisabled:
+		return false
+	case stage.mayHaveOnlyBadBatches():
+		return !b.canBisect()
+	}
+	return !b.isRerunForbidden()
+}
+
+// isRetryingDeadLetters reports whether the stage may be running only former dead letters. This is true during the
+// retry of a done job. It is also true during the retry of a failed job, until a batch succeeds.
+func (s *stage) isRetryingDeadLetters() bool {
+	retriedWithoutSuccess := s.durable.BatchCountBeforeRetry > 0 && s.hasNoSuccessThisRun()
+	return s.job.ProgressBeforeRetry != nil || (retriedWithoutSuccess && s.job.allowsBadRecords())
+}
+
+// suggestsBadData reports whether a batch has probably failed because of its own data rather than an outage. That can
+// be assumed only if other batches of the stage have succeeded.
+func (b *batch) suggestsBadData() bool {
+	if b.stage.hasNoSuccessThisRun() {
+		return false
+	}
+	isPermanent := verdict.PolicyByClass[b.lastErr.class].IsDeterministic
+	isPartOfFailedBatch := b.inheritedAttempts > 0
+	othersSucceededMeanwhile := b.stage.lastSuccessAt > b.firstFailedAt
+	return isPermanent || isPartOfFailedBatch || othersSucceededMeanwhile
+}
+
+// mayHaveOnlyBadBatches reports whether the failures so far could come from a bad record in every batch, instead of
+// from an outage. That is assumed if no batch has succeeded and the job allows bad records.
+func (s *stage) mayHaveOnlyBadBatches() bool {
+	return s.durable.BatchCount == 0 && s.job.allowsBadRecords()
 }

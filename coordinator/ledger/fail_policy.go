@@ -2,16 +2,11 @@ package ledger
 
 import (
 	"cmp"
-	"fmt"
-	"slices"
-	"strings"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/model"
-	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -41,12 +36,6 @@ type attemptError struct {
 	// callRetries is the number of calls that the attempt has retried. It is 0 if another fact already logs that
 	// number.
 	callRetries uint32
-}
-
-// truncatedFailureMessage returns the beginning of a worker's error message, for quoting in the ledger's own messages.
-func truncatedFailureMessage(f *pb.Failure) string {
-	const maxBytes = 500
-	return protocol.Clip(f.GetMessage(), maxBytes)
 }
 
 // handleFailedAttempt records a failed attempt and its slot time, and decides what happens to its batch.
@@ -201,178 +190,6 @@ func (l *Ledger) logFailedAttempt(batch *batch, fact *facts.RangeFailed) {
 	}
 }
 
-// rootBatchNumber returns the number of the original batch: the batch itself, or the batch that it was split from.
-func (b *batch) rootBatchNumber() uint32 {
-	if b.splitFromBatchNumber > 0 {
-		return b.splitFromBatchNumber
-	}
-	return b.number
-}
-
-// ReasonFailedPermanently is the reason given for a job that has failed with a permanent error. It is short because the
-// worker's error has the full explanation.
-const ReasonFailedPermanently = "a batch failed permanently"
-
-const retryBudgetExhaustedSuffix = ", and the job has used up its retry budget"
-
-func attemptsExhaustedMessage(batch *batch) string {
-	if batch.lastErr.class == model.ClassExpired && batch.consecutiveLosses > 0 {
-		return formatLostBatchReason(batch)
-	}
-
-	message := "a batch failed"
-	if batch.attemptsUsed > 1 {
-		message += fmt.Sprintf(" %d times", batch.attemptsUsed)
-	}
-	// No worker has reported this timeout: the ledger itself stopped the attempt.
-	if batch.lastErr.class == model.ClassKilledTime && batch.lastErr.failure == nil && batch.lastErr.reason != "" {
-		message += ": " + batch.lastErr.reason
-	}
-	return message
-}
-
-// failJobWithNote is like failJobWithReason, but takes the reason as a note.
-func (l *Ledger) failJobWithNote(batch *batch, cause *pb.Note) {
-	l.failJobWithReason(batch, cause.Text, cause)
-}
-
-// failJobWithReason fails a job because of a failed batch. If the job may reach its LIMIT without that batch, the batch
-// is parked instead, and the job continues.
-func (l *Ledger) failJobWithReason(batch *batch, reason string, causes ...*pb.Note) {
-	if batch.mayBeBeyondRowLimit() {
-		l.parkBatch(batch, batchParked)
-		return
-	}
-
-	stage := batch.stage
-	lastErr := &batch.lastErr
-	failure := &facts.JobFailure{
-		Class:            lastErr.class,
-		Reason:           reason,
-		ReasonNotes:      causes,
-		Detail:           lastErr.failure,
-		RetriesExhausted: batch.attemptsUsed >= stage.attemptsPerBatch() || stage.job.exceedsRetryBudget(),
-	}
-	// The job has no retries, so don't report that its retries are used up. The extra call was not a retry.
-	if batch.callRetriesExhausted && stage.callPlan().GetRetries() == 0 {
-		failure.RetriesExhausted = false
-	}
-	batch.fillFailureDetails(failure)
-
-	if first := l.firstLoggedFailure(batch); first != nil {
-		failure.Class = first.Class
-		failure.Detail = first.Detail
-		failure.Attempt = 1
-	}
-	failure.Detail = l.annotateWithTriedHosts(batch, failure.Detail)
-	l.failJobAtBatch(batch, failure)
-}
-
-// annotateWithTriedHosts returns a batch's final error, which may be nil, with the hosts that may have caused it. It
-// names the host if the batch has failed on only one. After an outage, it names every host that was tried.
-func (l *Ledger) annotateWithTriedHosts(batch *batch, failure *pb.Failure) *pb.Failure {
-	hosts := batch.blamedFailure.FailedHosts()
-	if failure != nil && len(hosts) > 1 && batch.lastErr.class == model.ClassUnavailable {
-		failure = model.ShallowCopy(failure)
-		failure.Message += " (tried on hosts " + strings.Join(hosts, ", ") + ")"
-		return failure
-	}
-
-	at, isOnly := batch.blamedFailure.SoleFailureLocation()
-	if !isOnly || batch.lastErr.class == model.ClassDiskFull {
-		return failure
-	}
-	mayBeHostsFault := verdict.PolicyByClass[batch.lastErr.class].HostBlameReason != "" || batch.isInvocationFailure(batch.lastErr)
-	if worker := l.fleet.Get(at.Worker); worker != nil && mayBeHostsFault {
-		return l.annotateWithHost(failure, worker)
-	}
-	return failure
-}
-
-// annotateWithHost returns a copy of a failure that names the worker's host, if the cluster may have others. The
-// failure may be nil.
-func (l *Ledger) annotateWithHost(failure *pb.Failure, worker *workers.Worker) *pb.Failure {
-	suffix := " (on host " + worker.Host + ")"
-	if failure == nil || worker.Host == "" || strings.HasSuffix(failure.Message, suffix) {
-		return failure
-	}
-
-	isElsewhere := func(other *workers.Worker) bool {
-		return other.IsAttached && other.Host != "" && other.Host != worker.Host
-	}
-	if l.workerPool(worker) == nil && !l.fleet.AnyWorker(isElsewhere) && !l.fleet.AnyWorker(l.isStartingHost) {
-		return failure
-	}
-
-	failure = model.ShallowCopy(failure)
-	failure.Message += suffix
-	for _, bad := range failure.BadRecords {
-		bad.Reason += suffix
-	}
-	return failure
-}
-
-// firstLoggedFailure returns the first logged error of a batch, which is usually the cause of the later
-// ones. It returns nil if there is none, or if the last error says more.
-func (l *Ledger) firstLoggedFailure(batch *batch) *state.RangeFailure {
-	span := batch.stage.durable.FailedRanges.FindExact(batch.from, batch.to)
-	if span == nil || span.Value.Detail == nil {
-		return nil
-	}
-
-	isQuotedInReason := func(c model.OutcomeClass) bool { return model.IsWorkerSpecificFailure(c) && !l.cfg.InProcessWorker }
-	switch last := batch.lastErr.class; {
-	case verdict.PolicyByClass[last].FailsJob, last == model.ClassCrashed, batch.isIndivisible:
-		// The last error is final, or names the bad record.
-		return nil
-	case last == model.ClassUnavailable, last == model.ClassDiskFull:
-		// The last error is the real cause: without the outage or the full disk, the job might have continued.
-		return nil
-	case isQuotedInReason(last) || isQuotedInReason(span.Value.Class):
-		// failJobForNoEligibleWorker has already put the error into the job's reason.
-		return nil
-	}
-	return &span.Value
-}
-
-// mayBeBeyondRowLimit reports whether the job may be able to finish without this batch, because earlier batches may
-// satisfy its LIMIT.
-func (b *batch) mayBeBeyondRowLimit() bool {
-	return b.stage.hasRowLimit() && b.from > b.stage.durable.DonePrefixEnd
-}
-
-// unparkNeededBatch retries a failed batch that was parked, once it turns out that the job's LIMIT needs the batch.
-func (l *Ledger) unparkNeededBatch(stage *stage) {
-	neededAt := stage.durable.DonePrefixEnd
-	i := stage.batches.FirstEndingAfter(neededAt)
-	if i >= len(stage.batches.List) {
-		return
-	}
-	if batch := stage.batches.List[i].Value; batch.phase == batchParked && batch.from == neededAt {
-		l.makeBatchReady(batch)
-		l.failOrPauseIfIneligible(batch)
-	}
-}
-
-// fillFailureDetails fills in the fields of a job's failure that identify the batch.
-func (b *batch) fillFailureDetails(failure *facts.JobFailure) {
-	const maxSplits = 100 // how many input splits are kept for replaying the batch
-	splits := b.sourceSplits()
-	failure.Kind = b.originalKind()
-	failure.Range = b.inputRange().Proto()
-	failure.Batch = b.number
-	failure.Attempt = max(b.lastErr.attemptNumber, 1)
-	failure.Splits = slices.Clone(splits[:min(len(splits), maxSplits)])
-}
-
-// originalKind returns the batch's original kind, even while the batch is being bisected or dead-lettered.
-func (b *batch) originalKind() model.LeaseKind {
-	if model.IsBadRecordSearch(b.kind) {
-		return model.KindProcess
-	}
-	return b.kind
-}
-
 // backOffBatch delays a batch's next attempt, with exponential backoff. If the batch was split from a batch that had no
 // attempts left, it gets the shortest delay.
 func (l *Ledger) backOffBatch(batch *batch) {
@@ -401,4 +218,18 @@ func (l *Ledger) drawJitter(d time.Duration) time.Duration {
 	z = (z ^ z>>30) * 0xbf58476d1ce4e5b9
 	z = (z ^ z>>27) * 0x94d049bb133111eb
 	return time.Duration((z^z>>31)%uint64(d)) + 1
+}
+
+// rootBatchNumber returns the number of the original batch: the batch itself, or the batch that it was split from.
+func (b *batch) rootBatchNumber() uint32 {
+	if b.splitFromBatchNumber > 0 {
+		return b.splitFromBatchNumber
+	}
+	return b.number
+}
+
+// truncatedFailureMessage returns the beginning of a worker's error message, for quoting in the ledger's own messages.
+func truncatedFailureMessage(f *pb.Failure) string {
+	const maxBytes = 500
+	return protocol.Clip(f.GetMessage(), maxBytes)
 }

@@ -1,0 +1,101 @@
+package ledger
+
+import (
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+)
+
+// The coordinator keeps every job in memory, so it limits the number of jobs and the size of their definitions. Each
+// limit is shared fairly (see model.FairShareAllows), so that one user can't use it up and lock the others out.
+
+// checkSubmissionLimits checks whether a new job would exceed the limit on the number of jobs, or the limit on their
+// memory.
+func (l *Ledger) checkSubmissionLimits(e *JobSubmitted) ResponseCode {
+	user := e.Settings.User
+	if !l.hasLiveJobCapacity(user) {
+		return ResponseLimitReached
+	}
+
+	l.recountJobMemoryIfDue()
+	usage := &l.jobMemory
+	if l.isPinned(e.Settings) && !model.FairShareAllows(usage.pinnedJobsByUser[user], usage.totalPinnedJobs, 1, int64(l.cfg.MaxLiveJobs)) {
+		return ResponseTooManyPinnedJobs
+	}
+	if !l.hasMemoryCapacity(user, submissionBytes(e.Settings, e.Spec, e.Uploads)) {
+		return ResponseMemoryFull
+	}
+	return ResponseOK
+}
+
+// hasLiveJobCapacity reports whether a user may have one more live job.
+func (l *Ledger) hasLiveJobCapacity(user string) bool {
+	own := 0
+	if u := l.usersByName[user]; u != nil {
+		own = u.liveJobCount
+	}
+	return model.FairShareAllows(int64(own), int64(len(l.liveJobs)), 1, int64(l.cfg.MaxLiveJobs))
+}
+
+// hasMemoryCapacity reports whether a user's job definitions may grow by the given number of bytes.
+func (l *Ledger) hasMemoryCapacity(user string, addedBytes int64) bool {
+	usage, limit := &l.jobMemory, l.cfg.MaxJobMemoryBytes
+	totalBytes := usage.totalSubmissionBytes + min(usage.totalPlanBytes, limit/2)
+	return model.FairShareAllows(usage.submissionBytesByUser[user], totalBytes, addedBytes, limit)
+}
+
+// hasMemoryForRevision reports whether the job's user has enough memory left for the changes that a retry makes.
+func (l *Ledger) hasMemoryForRevision(job *state.Job, r *facts.JobRevision) bool {
+	addedBytes := submissionBytes(r.Settings, r.Spec, r.Uploads) - submissionBytes(job.Settings, job.EncodedSpec, job.EncodedUploads)
+	return addedBytes <= 0 || l.hasMemoryCapacity(job.Settings.User, addedBytes)
+}
+
+// submissionBytes returns the memory that a user is charged for a submission.
+func submissionBytes(s *facts.JobSettings, spec, uploads []byte) int64 {
+	n := int64(len(spec) + len(uploads))
+	if s.SpecOverflow != nil {
+		n += s.SpecOverflow.StageBytes
+	}
+	for _, secret := range s.FormerSecrets {
+		n += int64(len(secret))
+	}
+	return n
+}
+
+// jobMemoryUsage estimates the memory that jobs use, per user and in total. All plans together count for at most half
+// of MaxJobMemoryBytes, because users can't control the size of a plan.
+type jobMemoryUsage struct {
+	submissionBytesByUser                map[string]int64
+	totalSubmissionBytes, totalPlanBytes int64
+	nextRecountAt                        model.Time
+
+	// These fields count the jobs that set their own retention, per user and in total.
+	pinnedJobsByUser map[string]int64
+	totalPinnedJobs  int64
+}
+
+func newJobMemoryUsage(nextRecountAt model.Time) jobMemoryUsage {
+	return jobMemoryUsage{submissionBytesByUser: map[string]int64{}, pinnedJobsByUser: map[string]int64{}, nextRecountAt: nextRecountAt}
+}
+
+func (l *Ledger) recountJobMemoryIfDue() {
+	if l.now < l.jobMemory.nextRecountAt {
+		return
+	}
+	l.jobMemory = newJobMemoryUsage(l.now.Add(minJobScanInterval))
+	for _, job := range l.state.Jobs {
+		l.jobMemory.adjustForJob(job, 1)
+	}
+}
+
+// adjustForJob adds a job's memory to the totals if sign is 1, and subtracts it if sign is -1.
+func (u *jobMemoryUsage) adjustForJob(job *state.Job, sign int64) {
+	submitted := sign * submissionBytes(job.Settings, job.EncodedSpec, job.EncodedUploads)
+	u.submissionBytesByUser[job.Settings.User] += submitted
+	u.totalSubmissionBytes += submitted
+	u.totalPlanBytes += sign * job.PlanMemoryBytes()
+	if job.Settings.Retention.AsDuration() > 0 {
+		u.pinnedJobsByUser[job.Settings.User] += sign
+		u.totalPinnedJobs += sign
+	}
+}

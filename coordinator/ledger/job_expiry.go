@@ -1,0 +1,169 @@
+package ledger
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+)
+
+// An ended job is kept so that clients can read its result or retry it. It is forgotten, and its outputs are deleted,
+// in one of two ways:
+//
+//   - forgetExpiredJobs runs on a timer, and forgets the jobs whose retention has passed. Readers (job_readers.go) and
+//     a possible retry (job_retriable_retention.go) extend the retention.
+//   - pruneEndedJobs runs whenever a job ends, and forgets jobs early if there are more than MaxEndedJobs.
+
+// minJobScanInterval is the shortest interval between two scans of all jobs. Such a scan recounts the jobs' memory, or
+// expires jobs.
+const minJobScanInterval = 100 * time.Millisecond
+
+// retentionCheckInterval is how often the ledger checks whether an ended job must still be kept for its bookmark or for
+// a retry.
+const retentionCheckInterval = time.Minute
+
+// scheduleJobExpiry schedules a call to forgetExpiredJobs at the given time, unless an earlier call is already
+// scheduled.
+func (l *Ledger) scheduleJobExpiry(when model.Time) {
+	if when < l.nextJobExpiryAt {
+		l.nextJobExpiryAt = when
+		l.setTimer(when, l.forgetExpiredJobs)
+	}
+}
+
+// forgetExpiredJobs forgets expired jobs and keys.
+func (l *Ledger) forgetExpiredJobs() {
+	if l.now < l.nextJobExpiryAt {
+		return
+	}
+	l.nextJobExpiryAt = model.Never
+
+	next := model.Never
+	var overdue []*state.Job // past their default expiry, but kept for a retry
+	for _, job := range slices.Clone(l.state.Jobs) {
+		if !job.Phase.HasEnded() {
+			continue
+		}
+		switch defaultExpiry, expiresAt := l.defaultJobExpiry(job), l.jobExpiresAt(job); {
+		case defaultExpiry > l.now:
+			next = min(next, max(defaultExpiry, l.now.Add(minJobScanInterval)))
+		case expiresAt > l.now:
+			overdue = append(overdue, job)
+			next = min(next, l.now.Add(retentionCheckInterval))
+		default:
+			l.forgetJob(job)
+		}
+	}
+
+	l.evictOverdueJobs(overdue)
+	l.scheduleJobExpiry(min(next, l.expireSubmissionKeys()))
+}
+
+// defaultJobExpiry returns when an ended job is forgotten if it can't be retried.
+func (l *Ledger) defaultJobExpiry(job *state.Job) model.Time {
+	return l.jobExpiryWithMinRetention(job, 0)
+}
+
+// jobExpiryWithMinRetention returns the expiry of an ended job whose retention is raised to minRetention. The expiry is
+// postponed again and again while the job has a reader, is kept for its bookmark, or is a failed stream.
+func (l *Ledger) jobExpiryWithMinRetention(job *state.Job, minRetention time.Duration) model.Time {
+	retention := l.cfg.JobRetention
+	if own := job.Settings.Retention.AsDuration(); own > 0 {
+		retention = own
+	}
+	expiresAt := job.EndedAt.Add(max(retention, minRetention))
+	if job.IsRetainedForBookmark() || job.IsStreamAwaitingRetry() {
+		return max(expiresAt, l.now.Add(retentionCheckInterval))
+	}
+
+	lastReadAt := job.ReadersChangedAt
+	if job.HasReaders {
+		lastReadAt = l.now
+	} else if lastReadAt == 0 { // never read
+		return expiresAt
+	}
+	extendedTo := max(expiresAt, lastReadAt.Add(l.cfg.RetentionAfterRead))
+	return min(extendedTo, expiresAt.Add(l.cfg.MaxRetentionExtension))
+}
+
+// pruneEndedJobs forgets ended jobs when there are more than MaxEndedJobs. It starts with the user who has the most
+// ended jobs, so that one user can't push out another user's results. Among a user's jobs, it picks the job that was
+// least recently run or read.
+//
+// Jobs that are being read are neither counted nor pruned; the shell limits their number. Failed streams and jobs
+// that are kept for bookmarks are counted as if they belonged to a separate user. So their user's later jobs don't
+// push them out. The other jobs that can be retried are a third such user.
+func (l *Ledger) pruneEndedJobs() {
+	if l.prunableJobCount <= l.cfg.MaxEndedJobs {
+		return
+	}
+
+	type retentionBucket struct {
+		user                   string
+		isAwaited, isRetriable bool
+	}
+	jobsByBucket := map[retentionBucket][]*state.Job{}
+	var buckets []retentionBucket // in a deterministic order, unlike the map's keys
+	jobCount := 0
+	for _, job := range l.state.Jobs {
+		if !job.Phase.HasEnded() || l.isPinned(job.Settings) || job.HasReaders {
+			continue
+		}
+		bucket := retentionBucket{
+			user:        job.Settings.User,
+			isAwaited:   job.IsRetainedForBookmark() || job.IsStreamAwaitingRetry(),
+			isRetriable: isKeptForRetry(job),
+		}
+		if len(jobsByBucket[bucket]) == 0 {
+			buckets = append(buckets, bucket)
+		}
+		jobsByBucket[bucket] = append(jobsByBucket[bucket], job)
+		jobCount++
+	}
+
+	byLastUse := func(a, b *state.Job) int {
+		return cmp.Compare(max(a.EndedAt, a.ReadersChangedAt), max(b.EndedAt, b.ReadersChangedAt))
+	}
+	for _, jobs := range jobsByBucket {
+		slices.SortStableFunc(jobs, byLastUse)
+	}
+
+	bySize := func(a, b retentionBucket) int { return cmp.Compare(len(jobsByBucket[a]), len(jobsByBucket[b])) }
+	keepCount := l.cfg.MaxEndedJobs - l.cfg.MaxEndedJobs/pruneHeadroomDivisor
+	for range jobCount - keepCount {
+		largest := slices.MaxFunc(buckets, bySize)
+		l.forgetJob(jobsByBucket[largest][0])
+		jobsByBucket[largest] = jobsByBucket[largest][1:]
+	}
+}
+
+// pruneHeadroomDivisor makes pruneEndedJobs and pruneSubmissionKeys remove enough to get a twentieth below their limit,
+// so that they rarely have to run.
+const pruneHeadroomDivisor = 20
+
+// isPinned reports whether a job has set its own retention, which exempts it from the limit MaxEndedJobs. In a local
+// run (InProcessWorker), no job is pinned, because its store needs only the latest job.
+func (l *Ledger) isPinned(s *facts.JobSettings) bool {
+	return s.Retention.AsDuration() > 0 && !l.cfg.InProcessWorker
+}
+
+// adjustPrunableCount counts an ended job toward MaxEndedJobs if delta is 1, and subtracts it if delta is -1.
+func (l *Ledger) adjustPrunableCount(job *state.Job, delta int) {
+	if !l.isPinned(job.Settings) {
+		l.prunableJobCount += delta
+	}
+}
+
+// forgetJob removes an ended job from the state. This is announced once it is durable.
+func (l *Ledger) forgetJob(job *state.Job) {
+	l.jobMemory.adjustForJob(job, -1)
+	l.adjustPrunableCount(job, -1)
+	delete(l.readerCountByJob, job.ID)
+	delete(l.bottlenecksByJob, job.ID)
+	l.dropJobHistory(job.ID)
+	l.logFact(&facts.JobForgotten{At: int64(l.now), Job: uint64(job.ID)})
+	l.emitWhenDurable(AnnounceJobForgotten{job.ID})
+}

@@ -74,7 +74,6 @@ func (l *Ledger) isStartUnreported(start *facts.RangeStarted) bool {
 	if stage == nil || l.leasesByFence[model.FenceFromProto(start.Fence)] != nil {
 		return false
 	}
-
 	span := stage.durable.AtMostOnceStarts.FindExact(r.From, r.To)
 	return span != nil && span.Value == start
 }
@@ -110,7 +109,6 @@ func (l *Ledger) interruptUnreportedStarts() {
 		if !l.isStartUnreported(start) {
 			continue
 		}
-
 		r := model.RangeFromProto(start.Range)
 		stage := l.stageForRange(r)
 		l.cancelRange(stage, r.From, r.To, reasonRerunForbidden)

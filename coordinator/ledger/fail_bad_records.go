@@ -144,7 +144,6 @@ func (l *Ledger) retrySuspectBatches(stage *stage) {
 		return
 	}
 	stage.mayHaveSuspectBatches = false
-
 	for _, span := range stage.batches.List {
 		if batch := span.Value; batch.phase == batchSuspect {
 			l.makeBatchReady(batch)

@@ -74,7 +74,6 @@ func (l *Ledger) blameHost(stage *stage, worker *workers.Worker, earlier *blame.
 	if wasExcluded || !stage.hostBlame.IsHostExcluded(worker.Host) {
 		return failure
 	}
-
 	for _, lease := range stage.activeLeases() {
 		isQueuedThere := lease.worker.Host == worker.Host && lease.worker.IsAttached && l.mayRecallLease(lease)
 		if isQueuedThere && l.checkBetterWorker(lease.batch, lease.worker).Kind != placement.OK {
@@ -117,7 +116,6 @@ func (l *Ledger) JobsExcludingHost(host string) (jobs []model.JobID) {
 	excludes := func(stage *stage) bool {
 		return stage.hostBlame.IsHostExcluded(host) && l.hasAlternativeHost(&batch{stage: stage, kind: stage.batchKind()}, host)
 	}
-
 	for id := range l.jobsWithFailures {
 		if slices.ContainsFunc(l.liveJobs[id].openStages, excludes) {
 			jobs = append(jobs, id)
@@ -132,7 +130,6 @@ func (l *Ledger) penaltyOnWorker(batch *batch, worker *workers.Worker) (penalty 
 	if worker.IsDiskFull {
 		penalty = blame.DiskFull
 	}
-
 	// The search for a bad record is new work until it fails itself. If it counted as a retry, saving a dead letter
 	// could wait for hours behind the items of another host.
 	failure := batch.blamedFailure
@@ -282,12 +279,9 @@ func (l *Ledger) canRetryOnOtherHost(batch *batch, worker *workers.Worker) bool 
 func (l *Ledger) retryOnOtherHost(batch *batch, worker *workers.Worker, attemptErr attemptError) {
 	batch.usedExtraAttempt = true
 	l.logFailedAttempt(batch, &facts.RangeFailed{
-		Fence:                attemptErr.fence.Proto(),
-		Class:                model.ClassRetryable,
-		Detail:               attemptErr.failure,
-		ItemRetriesExhausted: batch.callRetriesExhausted,
-		HostToAvoid:          worker.Host,
-		CallRetries:          attemptErr.callRetries,
+		Fence: attemptErr.fence.Proto(), Class: model.ClassRetryable, Detail: attemptErr.failure,
+		ItemRetriesExhausted: batch.callRetriesExhausted, HostToAvoid: worker.Host,
+		CallRetries: attemptErr.callRetries,
 	})
 	l.makeBatchReady(batch)
 }

@@ -19,8 +19,7 @@ import (
 const (
 	// diskSpaceTimeout is how long a batch waits for disk space before its job fails. A stream waits without limit.
 	diskSpaceTimeout = 10 * time.Minute
-	// While a disk is full, the pause between two tries is a quarter of the time waited so far, within these
-	// bounds.
+	// While a disk is full, the pause between two tries is a quarter of the time waited so far, within these bounds.
 	minDiskFullPause, maxDiskFullPause = time.Second, 30 * time.Second
 )
 
@@ -32,8 +31,7 @@ type diskFullPause struct {
 	jobFailsAt   model.Time // when the job fails for lack of space; Never for a stream
 }
 
-// isSharedDiskFull reports whether a failure was caused by a full disk that all workers share: the store or the
-// output.
+// isSharedDiskFull reports whether a failure was caused by a full disk that all workers share: the store or the output.
 func isSharedDiskFull(f *pb.Failure) bool {
 	return note.StoreFull.Caused(f) || note.OutputFull.Caused(f)
 }
@@ -45,7 +43,6 @@ func (l *Ledger) prefixWorkerName(e attemptError) attemptError {
 	if hasOneWorker || e.failure == nil || isSharedDiskFull(e.failure) {
 		return e
 	}
-
 	e.failure = model.ShallowCopy(e.failure)
 	e.failure.Message = string(e.worker) + ": " + e.failure.Message
 	e.reason = truncatedFailureMessage(e.failure)
@@ -108,7 +105,6 @@ func (l *Ledger) checkDiskFullPause(stage *stage) placement.Reason {
 	if l.now >= pause.nextTrialAt && !trialRuns {
 		return placement.Reason{}
 	}
-
 	r := placement.Reason{Kind: placement.AwaitsDiskSpace, Detail: pause.errorMessage}
 	if pause.jobFailsAt != model.Never {
 		r.TimeLeft = max(pause.jobFailsAt.Sub(l.now), time.Second)

@@ -62,15 +62,9 @@ func (list *ineligibilityList) put(entry ineligibility) {
 func (l *Ledger) recordIneligibility(batch *batch, worker *workers.Worker, attemptErr attemptError) {
 	stage := batch.stage
 	entry := ineligibility{
-		worker:      worker.ID,
-		host:        worker.Host,
-		pool:        l.workerPool(worker),
-		startedAt:   l.now,
-		expiresAt:   model.Never,
-		incarnation: worker.Incarnation,
-		class:       attemptErr.class,
-		reason:      attemptErr.reason,
-		causes:      attemptErr.failure.GetNotes(),
+		worker: worker.ID, host: worker.Host, pool: l.workerPool(worker), startedAt: l.now, expiresAt: model.Never,
+		incarnation: worker.Incarnation, class: attemptErr.class, reason: attemptErr.reason,
+		causes: attemptErr.failure.GetNotes(),
 	}
 
 	switch attemptErr.class {
@@ -140,8 +134,7 @@ func (l *Ledger) hasCandidateWorker(batch *batch) bool {
 		if !takesWork || batch.hitFullDiskOn(worker) {
 			return false
 		}
-		// Assume that a worker that has never attached can run the batch, because its processors are still
-		// unknown.
+		// Assume that a worker that has never attached can run the batch, because its processors are still unknown.
 		return worker.Session == 0 || l.checkEligibility(batch, worker).Kind == placement.OK
 	})
 }
@@ -156,7 +149,6 @@ func (l *Ledger) failJobForNoEligibleWorker(batch *batch) {
 		l.failJobWithReason(batch, ReasonFailedPermanently)
 		return
 	}
-
 	cause := note.NoEligibleWorker.New("reasons", formatIneligibleWorkers(l.ineligibleWorkers(batch)))
 	first := slices.Concat(batch.ineligibilities, batch.stage.ineligibilities)[0]
 	l.failJobWithReason(batch, cause.Text, append([]*pb.Note{cause}, first.causes...)...)

@@ -171,7 +171,6 @@ func attemptsExhaustedMessage(batch *batch) string {
 	if batch.lastErr.class == model.ClassExpired && batch.consecutiveLosses > 0 {
 		return formatLostBatchReason(batch)
 	}
-
 	message := "a batch failed"
 	if batch.attemptsUsed > 1 {
 		message += fmt.Sprintf(" %d times", batch.attemptsUsed)

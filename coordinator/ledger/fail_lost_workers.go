@@ -18,8 +18,7 @@ import (
 // failRepeatedlyLostItem treats an invocation or a call that keeps losing its worker as if it had failed.
 func (l *Ledger) failRepeatedlyLostItem(batch *batch) {
 	failure := &pb.Failure{
-		Message:          formatLostBatchReason(batch),
-		ExitStatus:       -1,
+		Message: formatLostBatchReason(batch), ExitStatus: -1,
 		FailedInvocation: batch.stage.plan.GetInvocations() != nil,
 	}
 	// If an earlier failure has identified the record, keep that, but give the losses as the reason.

@@ -81,11 +81,8 @@ func (l *Ledger) handleFailedAttempt(lease *lease, attemptErr attemptError, took
 	if isLoss {
 		l.logFact(&facts.LeaseLost{Job: uint64(stage.job.ID)})
 		l.emit(ReportLostBatch{
-			Job:     stage.job.ID,
-			Batch:   batch.number,
-			Attempt: attemptErr.attemptNumber,
-			Worker:  attemptErr.worker,
-			Reason:  attemptErr.reason,
+			Job: stage.job.ID, Batch: batch.number, Attempt: attemptErr.attemptNumber, Worker: attemptErr.worker,
+			Reason: attemptErr.reason,
 		})
 	} else {
 		l.recordFailureBlame(batch, lease.worker, attemptErr)

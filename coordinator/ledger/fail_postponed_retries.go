@@ -25,7 +25,6 @@ func (b *batch) mayPostponeRetry() bool {
 	if !hasRetries || !b.processesRecords() || !stage.batchesCanEndEarly() {
 		return false
 	}
-
 	waitingBatches := len(stage.batches.List) - stage.leaseCount
 	maxWaiting := maxPostponedRetriesBase + maxPostponedRetriesPerLease*stage.leaseCount
 	wasPostponedBefore := b.firstRetryNumber > 0
@@ -43,9 +42,7 @@ func (b *batch) canMakePostponedRetry(retry *workpb.PostponedRetry) bool {
 func (l *Ledger) postponeRetry(batch *batch, attemptErr attemptError, retry *workpb.PostponedRetry) {
 	// Record the error without a worker, because no worker is blamed while the record has retries left.
 	batch.lastErr = attemptError{
-		class:         attemptErr.class,
-		failure:       attemptErr.failure,
-		reason:        attemptErr.reason,
+		class: attemptErr.class, failure: attemptErr.failure, reason: attemptErr.reason,
 		attemptNumber: attemptErr.attemptNumber,
 	}
 

@@ -16,7 +16,6 @@ func (l *Ledger) checkSubmissionLimits(e *JobSubmitted) ResponseCode {
 	if !l.hasLiveJobCapacity(user) {
 		return ResponseLimitReached
 	}
-
 	l.recountJobMemoryIfDue()
 	usage := &l.jobMemory
 	if l.isPinned(e.Settings) && !model.FairShareAllows(usage.pinnedJobsByUser[user], usage.totalPinnedJobs, 1, int64(l.cfg.MaxLiveJobs)) {

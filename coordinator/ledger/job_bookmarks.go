@@ -51,10 +51,7 @@ func (l *Ledger) propagateEndToLinkedJobs(job *job) {
 		return
 	}
 	l.endJob(next, job.Phase, &facts.JobFailure{
-		Class:       failure.Class,
-		Reason:      failure.Reason,
-		Detail:      failure.Detail,
-		ReasonNotes: failure.ReasonNotes,
+		Class: failure.Class, Reason: failure.Reason, Detail: failure.Detail, ReasonNotes: failure.ReasonNotes,
 	})
 }
 

@@ -24,12 +24,8 @@ func (l *Ledger) endJob(job *job, phase state.Phase, failure *facts.JobFailure) 
 // newJobEndedFact returns the fact that would end a job now.
 func (l *Ledger) newJobEndedFact(job *job, phase state.Phase, failure *facts.JobFailure) *facts.JobEnded {
 	return &facts.JobEnded{
-		At:              int64(l.now),
-		Job:             uint64(job.ID),
-		Phase:           pb.JobState(phase),
-		Failure:         failure,
-		IsResumable:     l.isResumable(job),
-		SuspendsRetry:   job.keepsRetryProgress(failure),
+		At: int64(l.now), Job: uint64(job.ID), Phase: pb.JobState(phase), Failure: failure,
+		IsResumable: l.isResumable(job), SuspendsRetry: job.keepsRetryProgress(failure),
 		LastBatchNumber: job.lastBatchNumber,
 	}
 }
@@ -87,7 +83,6 @@ func (l *Ledger) endInterruptedLocalJob(job *job) {
 	if isStream || job.oldestStage().role == roleMoveFiles || job.AwaitsUploads || job.PlanOnly {
 		return // leave the job running, because a retry could not continue it
 	}
-
 	usedOnlyAttempt := func(stage *stage) bool {
 		return stage.isAtMostOnce() && len(stage.durable.AtMostOnceStarts.List)+len(stage.durable.FailedRanges.List) > 0
 	}

@@ -22,7 +22,6 @@ func (l *Ledger) stageBatchLimits(stage *stage) *pb.StepLimits {
 	if !l.cfg.SingleWorker || !stepLimits.Uneven(stage.plan) {
 		return limits
 	}
-
 	if stage.plan.GetCalls().GetShared() {
 		// Slot sharers take no slots, so only this limit bounds the number of the stage's leases.
 		limits.Concurrency = stepLimits.OfCalls(stage.plan).Concurrency

@@ -108,8 +108,7 @@ func (l *Ledger) grantDuePermits(limited *job, step uint32) {
 
 		due := 1 + int(l.now.Sub(limiter.nextPermitAt)/limiter.interval)
 		calls := min(request.Calls, due)
-		// If no other worker is waiting, grant some spare permits too. They save round trips when the function is
-		// fast.
+		// If no other worker is waiting, grant some spare permits too. They save round trips when the function is fast.
 		if !limiter.hasWaitingCall() {
 			calls += (due - calls) / 2
 		}

@@ -64,7 +64,6 @@ func (l *Ledger) handleJobCancelled(e JobCancelled) ResponseCode {
 	case job.isMovingFiles():
 		return ResponseMovingFiles
 	}
-
 	l.endJob(job, state.PhaseCancelled, &facts.JobFailure{Class: model.ClassCancelled, Reason: e.Reason})
 	return ResponseOK
 }
@@ -77,7 +76,6 @@ func (l *Ledger) handleJobPaused(e JobPaused) ResponseCode {
 	case job == nil:
 		return ResponseJobEnded
 	}
-
 	l.logFact(&facts.PauseSet{Job: uint64(e.Job), Paused: e.Paused, At: int64(l.now)})
 	l.requeueJob(job)
 	l.notifyJobChanged(e.Job)
@@ -92,7 +90,6 @@ func (l *Ledger) handleJobRemoved(e JobRemoved) ResponseCode {
 	case !job.Phase.HasEnded():
 		return ResponseJobRunning
 	}
-
 	l.forgetJob(job)
 	return ResponseOK
 }
@@ -122,12 +119,8 @@ func (l *Ledger) handleJobRetried(e JobRetried) ResponseCode {
 	l.jobMemory.adjustForJob(job, -1)
 	oldStages := job.Stages
 	l.logFact(&facts.JobReopened{
-		At:                 int64(l.now),
-		Job:                uint64(e.Job),
-		Revision:           e.Revision,
-		DiscardFailedRetry: e.DiscardFailedRetry,
-		RequestId:          e.RequestID,
-		RequestHash:        e.RequestHash,
+		At: int64(l.now), Job: uint64(e.Job), Revision: e.Revision, DiscardFailedRetry: e.DiscardFailedRetry,
+		RequestId: e.RequestID, RequestHash: e.RequestHash,
 	})
 	if job.Phase == state.PhasePlanning { // the job starts from the beginning
 		l.dropOutputsOfStages(oldStages)

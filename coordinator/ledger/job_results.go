@@ -30,7 +30,6 @@ func (l *Ledger) spillInlineGroup(stage *stage, stageIndex int, span *state.Outp
 	if span.Value.GetObject() != "" || len(span.Value.GetInlineData()) < max(minBytes, 1) || stage.spillsInProgress[start] {
 		return
 	}
-
 	if stage.spillsInProgress == nil {
 		stage.spillsInProgress = map[model.Range]bool{}
 	}
@@ -53,7 +52,6 @@ func (l *Ledger) spillEndedJobOutputs(job *state.Job) {
 		}
 		return
 	}
-
 	needsResult, _ := job.NeedsResultOrDeadLetters()
 	if needsResult && job.ResultStage() != nil && !job.Settings.ReadOnce {
 		l.spillStageOutputs(job.ID, job.ResultStageIndex(), job.ResultStage())
@@ -70,7 +68,6 @@ func (l *Ledger) spillStageOutputs(id model.JobID, index int, durable *state.Sta
 	if inlineBytes <= l.cfg.MaxInlineResultBytes {
 		return
 	}
-
 	for i := range spans {
 		if span := &spans[i]; len(span.Value.GetInlineData()) > 0 {
 			l.emitSpill(id, index, span)

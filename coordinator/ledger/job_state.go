@@ -72,8 +72,7 @@ type job struct {
 	wantedSlotsSampledAt model.Time // when the job's wanted slots were last sampled for its timeline
 }
 
-// stage is the scheduling state of an open stage. Each position of the stage is done, belongs to a batch, or is
-// free.
+// stage is the scheduling state of an open stage. Each position of the stage is done, belongs to a batch, or is free.
 type stage struct {
 	job   *job
 	index int // the stage number used in the ranges of this stage's leases

@@ -36,7 +36,6 @@ func (l *Ledger) failJobIfLongUnschedulable(job *job) {
 		l.scheduleRunnableCheck(job)
 		return
 	}
-
 	reason := fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
 		l.cfg.UnschedulableTimeout, placement.FormatReasons(reasons))
 	l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassIneligible, Reason: reason})

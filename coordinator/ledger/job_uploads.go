@@ -37,7 +37,6 @@ func (l *Ledger) failJobIfUploadStalled(job *job) {
 		l.setJobTimer(job, due, l.failJobIfUploadStalled)
 		return
 	}
-
 	reason := "its client uploaded nothing for " + l.cfg.UploadIdleTimeout.String() + ", and had not uploaded all files: submit it again"
 	l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassInputMissing, Reason: reason})
 }

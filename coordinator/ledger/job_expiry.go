@@ -13,8 +13,8 @@ import (
 // An ended job is kept so that clients can read its result or retry it. It is forgotten, and its outputs are deleted,
 // in one of two ways:
 //
-//   - forgetExpiredJobs runs on a timer, and forgets the jobs whose retention has passed. Readers (job_readers.go) and
-//     a possible retry (job_retriable_retention.go) extend the retention.
+//   - forgetExpiredJobs runs on a timer, and forgets the jobs whose retention has passed. Open readers and a possible
+//     retry (job_retriable_retention.go) extend the retention.
 //   - pruneEndedJobs runs whenever a job ends, and forgets jobs early if there are more than MaxEndedJobs.
 
 // minJobScanInterval is the shortest interval between two scans of all jobs. Such a scan recounts the jobs' memory, or
@@ -166,4 +166,43 @@ func (l *Ledger) forgetJob(job *state.Job) {
 	l.dropJobHistory(job.ID)
 	l.logFact(&facts.JobForgotten{At: int64(l.now), Job: uint64(job.ID)})
 	l.emitWhenDurable(AnnounceJobForgotten{job.ID})
+}
+
+// A job doesn't expire while a client reads its result, dead letters or logs. The leader counts the open readers
+// in memory. The log records only whether a job has any readers, so that the next leader keeps the job until those
+// readers have reconnected.
+
+func (l *Ledger) handleReaderOpened(e ReaderOpened) {
+	if l.state.Job(e.Job) == nil {
+		return
+	}
+	l.readerCountByJob[e.Job]++
+	if l.readerCountByJob[e.Job] == 1 {
+		l.logReadingState(e.Job, true)
+	}
+}
+
+func (l *Ledger) handleReaderClosed(e ReaderClosed) {
+	// The job has no registered readers if it was forgotten meanwhile.
+	if l.readerCountByJob[e.Job] == 0 {
+		return
+	}
+	l.readerCountByJob[e.Job]--
+	if l.readerCountByJob[e.Job] == 0 {
+		delete(l.readerCountByJob, e.Job)
+		l.logReadingState(e.Job, false)
+	}
+}
+
+// closeInheritedReaders records that the reads that were open under the previous leader have ended.
+func (l *Ledger) closeInheritedReaders() {
+	for _, job := range l.state.Jobs {
+		if job.HasReaders {
+			l.logReadingState(job.ID, false)
+		}
+	}
+}
+
+func (l *Ledger) logReadingState(id model.JobID, hasReaders bool) {
+	l.logFact(&facts.HasReadersSet{Job: uint64(id), HasReaders: hasReaders, At: int64(l.now)})
 }

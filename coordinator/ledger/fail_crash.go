@@ -110,7 +110,6 @@ func (l *Ledger) evictStreamsForIsolation(worker *workers.Worker) {
 	if batch == nil {
 		return
 	}
-
 	everyLease := func(*lease) bool { return true }
 	l.endMatchingLeases(worker, everyLease, func(lease *lease) { l.endLease(lease, endPreempted, "another batch must run alone") })
 	l.grantBatch(batch, worker)

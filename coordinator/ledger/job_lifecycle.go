@@ -55,7 +55,6 @@ func (l *Ledger) startJob(durableJob *state.Job) *job {
 		l.handleUploadProgressed(UploadProgressed{Job: job.ID})
 		l.setJobTimer(job, job.lastUploadAt.Add(l.cfg.UploadIdleTimeout), l.failJobIfUploadStalled)
 	}
-
 	job.lastRunnableAt = l.now
 	l.scheduleRunnableCheck(job)
 	l.requeueJob(job)
@@ -207,7 +206,6 @@ func (l *Ledger) requeueJob(job *job) {
 	if hasWork && job.queue == nil {
 		l.enqueueJob(job, job.schedulingGroup(first))
 	}
-
 	l.recordBottleneckWait(job)
 	if job.reservation != nil {
 		l.dropStaleReservation(job.reservation)

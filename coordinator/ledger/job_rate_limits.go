@@ -112,7 +112,6 @@ func (l *Ledger) grantDuePermits(limited *job, step uint32) {
 		if !limiter.hasWaitingCall() {
 			calls += (due - calls) / 2
 		}
-
 		limiter.nextPermitAt = limiter.nextPermitAt.Add(time.Duration(calls) * limiter.interval)
 		limited.stageContainingStep(step).permittedCallsByStep[step] += calls
 		l.emit(PermitCalls{Worker: request.Worker, Session: request.Session, Job: limited.ID, Step: step, Calls: calls})

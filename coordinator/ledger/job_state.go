@@ -115,7 +115,6 @@ type stage struct {
 	bottleneckMeter   bottleneck.StageMetrics
 	callBatchSizer    batching.CallSizer
 	recordsReturnedAt model.Time // when a lease last gave back some of its positions
-
 	// alreadyCalledPositions holds the positions that the user's code has seen in attempts whose results were
 	// discarded.
 	alreadyCalledPositions batching.PositionSet
@@ -123,7 +122,6 @@ type stage struct {
 	// It may be nil.
 	firstFatalBadBatch    *batch
 	firstFailedInvocation *facts.JobFailure // describes the first failed invocation that this leader has seen; may be nil
-
 	// slotOwners are the leases that share their slots with slot sharers. The first slot owner gets the next slot
 	// sharer.
 	slotOwners []*lease

@@ -213,3 +213,18 @@ func (l *Ledger) endBatchDelay(batch *batch) {
 func (b *batch) inputRange() model.Range {
 	return model.Range{Job: b.stage.job.ID, Stage: b.stage.index, From: b.from, To: b.to}
 }
+
+// coversStage reports whether the batch covers its whole stage.
+func (b *batch) coversStage() bool {
+	durable := b.stage.durable
+	return b.kind == model.KindProcess && b.to-b.from == durable.PositionCount && !durable.InputStillGrowing
+}
+
+// inputBytes is the size of a batch's input.
+func (l *Ledger) inputBytes(batch *batch) int64 {
+	stage := batch.stage
+	if stage.hasRecordLayout() {
+		return stage.layout.EstimateBytes(batch.from, batch.to)
+	}
+	return stage.inputSizes.BroadcastBytes + stage.inputSizes.PartitionedBytes/int64(stage.durable.PositionCount)*int64(batch.to-batch.from)
+}

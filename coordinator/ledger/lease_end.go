@@ -3,9 +3,7 @@ package ledger
 import (
 	"cmp"
 	"slices"
-	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -127,59 +125,6 @@ func (l *Ledger) endMatchingLeases(worker *workers.Worker, match func(*lease) bo
 			}
 		}
 	}
-}
-
-// isQueued reports whether a lease is probably still queued at its worker. The ledger infers this from the grant
-// order, in which workers start their leases.
-func (ls *lease) isQueued() bool { return !ls.hasSlot && !ls.isStartConfirmed }
-
-// slotTime returns an attempt's elapsed time, multiplied by its slots.
-func (ls *lease) slotTime(elapsed time.Duration) time.Duration {
-	return elapsed * time.Duration(ls.slots)
-}
-
-// takeUnloggedSlotTime returns the slot time that the job has used since it was last logged, and resets that counter.
-func (l *Ledger) takeUnloggedSlotTime(job *job) *pb.SlotTime {
-	t := job.unloggedSlotTime
-	t.Idle = l.totalIdleSlotTime - job.fleetIdleAtLastLog
-	job.unloggedSlotTime = model.SlotTime{}
-	job.fleetIdleAtLastLog = l.totalIdleSlotTime
-	job.slotTimeLoggedAt = l.now
-	return t.Proto()
-}
-
-// removeLease takes a lease out of the worker's list. Leases end roughly in grant order, so the lease is usually near
-// the front. It is therefore cheaper to shift the entries before the lease than the possibly thousands after it.
-func (load *workerLoad) removeLease(lease *lease) {
-	i := slices.Index(load.leases, lease)
-	copy(load.leases[1:], load.leases[:i])
-	load.leases[0] = nil
-	load.leases = load.leases[1:]
-	if lease.isDriver() {
-		load.driverCount--
-	}
-}
-
-// releaseLeaseUsage frees an ended lease's slots, and replaces its estimated cost with the actual cost.
-func (l *Ledger) releaseLeaseUsage(lease *lease) {
-	job := lease.batch.stage.job
-	if job.user.isAtQuota() {
-		l.needsFleetPass = true
-		// Restart the user's waiting time, because time spent at the quota must not lead to a preemption.
-		for _, s := range job.user.sharesByPriority {
-			l.resetPreemptionWait(s)
-		}
-	}
-	lease.batch.stage.leaseCount--
-	lease.batch.stage.tryTightenThrottle()
-	job.leaseCount--
-	job.user.leasedSlots -= lease.slots
-	if lease.hasSlot {
-		job.runningSlots -= lease.slots
-		job.user.addRunningSlots(-lease.slots, l.now)
-	}
-	job.pendingCostNanos -= lease.estimatedCostNanos
-	job.chargeVirtualTime(int64(l.now.Sub(lease.grantedAt))*int64(lease.slots) - lease.estimatedCostNanos)
 }
 
 func (l *Ledger) emitRevoke(lease *lease, reason string) {

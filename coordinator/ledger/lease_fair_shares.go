@@ -86,24 +86,6 @@ func (u *user) addRunningSlots(slots int, now model.Time) {
 	u.runningSlots += slots
 }
 
-// markLeasesRunning marks a worker's leases as running once they have a slot.
-func (l *Ledger) markLeasesRunning(worker *workers.Worker) {
-	taken := 0
-	for _, lease := range l.loadsByWorker[worker].leases {
-		if taken >= worker.Slots {
-			return
-		}
-		taken += lease.slots
-		if !lease.hasSlot {
-			lease.hasSlot = true
-			lease.startedAt = l.now
-			l.recordStartInHistory(lease)
-			lease.batch.stage.job.runningSlots += lease.slots
-			lease.batch.stage.job.user.addRunningSlots(lease.slots, l.now)
-		}
-	}
-}
-
 // isServedBefore reports whether job a is offered a slot before job b. It is a total order.
 func (l *Ledger) isServedBefore(a, b *job) bool {
 	switch {

@@ -205,19 +205,3 @@ func (l *Ledger) compareVictimSets(a, b []*lease) int {
 	lastA, lastB := a[len(a)-1], b[len(b)-1]
 	return cmp.Or(cmp.Compare(l.minTimeBeforePreemption(lastA), l.minTimeBeforePreemption(lastB)), cmp.Compare(len(a), len(b)), l.compareVictims(lastA, lastB))
 }
-
-// recallStalledLeases takes back leases that have been queued at a worker for a long time, behind batches that may never
-// end. The recalled batches then wait at the coordinator, where they can trigger a preemption.
-func (l *Ledger) recallStalledLeases(worker *workers.Worker) {
-	load := l.loadsByWorker[worker]
-	maxQueueTime := l.cfg.PreemptAfter
-	// Recall sooner if slots are free, because a new worker may have been started for these very leases.
-	if l.fleet.FreeSlots > 0 {
-		maxQueueTime = min(maxQueueTime, minWorkPerSlot)
-	}
-	stalled := func(lease *lease) bool { return !lease.hasSlot && l.now.Sub(lease.grantedAt) >= maxQueueTime }
-	if slices.ContainsFunc(load.leases, stalled) {
-		load.isQueueingPaused = true
-		l.recallQueuedLeases(worker, "it has waited for a slot for too long")
-	}
-}

@@ -8,21 +8,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// updateBackloggedWorkers updates the worker's membership in l.crowded, the list of workers that have queued leases.
-func (l *Ledger) updateBackloggedWorkers(worker *workers.Worker) {
-	i, isListed := slices.BinarySearchFunc(
-		l.backloggedWorkers,
-		worker,
-		func(a, b *workers.Worker) int { return strings.Compare(string(a.ID), string(b.ID)) },
-	)
-	switch hasBacklog := worker.LeasedSlots > worker.Slots; {
-	case hasBacklog && !isListed:
-		l.backloggedWorkers = slices.Insert(l.backloggedWorkers, i, worker)
-	case !hasBacklog && isListed:
-		l.backloggedWorkers = slices.Delete(l.backloggedWorkers, i, i+1)
-	}
-}
-
 // recallLeasesForIdleWorkers asks busy workers to return waiting leases that an idle worker could run. It searches at
 // most twice per RecallQueuedAfter.
 func (l *Ledger) recallLeasesForIdleWorkers() {
@@ -62,6 +47,31 @@ func (l *Ledger) tryRecallForIdleWorker(idle, busy *workers.Worker) bool {
 	return true
 }
 
+// recallStalledLeases takes back leases that have been queued at a worker for a long time, behind batches that may never
+// end. The recalled batches then wait at the coordinator, where they can trigger a preemption.
+func (l *Ledger) recallStalledLeases(worker *workers.Worker) {
+	load := l.loadsByWorker[worker]
+	maxQueueTime := l.cfg.PreemptAfter
+	// Recall sooner if slots are free, because a new worker may have been started for these very leases.
+	if l.fleet.FreeSlots > 0 {
+		maxQueueTime = min(maxQueueTime, minWorkPerSlot)
+	}
+	stalled := func(lease *lease) bool { return !lease.hasSlot && l.now.Sub(lease.grantedAt) >= maxQueueTime }
+	if slices.ContainsFunc(load.leases, stalled) {
+		load.isQueueingPaused = true
+		l.recallQueuedLeases(worker, "it has waited for a slot for too long")
+	}
+}
+
+// recallQueuedLeases asks a worker to return all leases that it has not started.
+func (l *Ledger) recallQueuedLeases(worker *workers.Worker, reason string) {
+	for _, lease := range l.loadsByWorker[worker].leases {
+		if l.mayRecallLease(lease) && worker.IsAttached {
+			l.recallLease(lease, reason)
+		}
+	}
+}
+
 func (l *Ledger) mayRecallLease(lease *lease) bool {
 	return !lease.isStartConfirmed && !lease.isSlotSharer() && l.now >= lease.nextRecallAt
 }
@@ -73,11 +83,17 @@ func (l *Ledger) recallLease(lease *lease, reason string) {
 	l.emit(Revoke{lease.worker.ID, lease.worker.Session, lease.fence, true, reason})
 }
 
-// recallQueuedLeases asks a worker to return all leases that it has not started.
-func (l *Ledger) recallQueuedLeases(worker *workers.Worker, reason string) {
-	for _, lease := range l.loadsByWorker[worker].leases {
-		if l.mayRecallLease(lease) && worker.IsAttached {
-			l.recallLease(lease, reason)
-		}
+// updateBackloggedWorkers updates the worker's membership in l.crowded, the list of workers that have queued leases.
+func (l *Ledger) updateBackloggedWorkers(worker *workers.Worker) {
+	i, isListed := slices.BinarySearchFunc(
+		l.backloggedWorkers,
+		worker,
+		func(a, b *workers.Worker) int { return strings.Compare(string(a.ID), string(b.ID)) },
+	)
+	switch hasBacklog := worker.LeasedSlots > worker.Slots; {
+	case hasBacklog && !isListed:
+		l.backloggedWorkers = slices.Insert(l.backloggedWorkers, i, worker)
+	case !hasBacklog && isListed:
+		l.backloggedWorkers = slices.Delete(l.backloggedWorkers, i, i+1)
 	}
 }

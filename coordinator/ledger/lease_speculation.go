@@ -226,14 +226,3 @@ func (l *Ledger) estimatedRemainingTime(lease *lease) time.Duration {
 	}
 	return age
 }
-
-// seedSpeedFromProgress guesses a stage's pace from a running batch, if there is no measurement yet.
-func (l *Ledger) seedSpeedFromProgress(lease *lease) {
-	batch := lease.batch
-	if batch.kind != model.KindProcess || batch.stage.speed.meanPositionsPerSecond > 0 {
-		return
-	}
-	if size := l.inputBytes(batch); lease.lastProgress.GetBytes() < size {
-		batch.stage.speed.setInitialEstimate(float64(batch.to-batch.from)*float64(lease.lastProgress.GetBytes())/float64(size), lease.ageAtLastProgress)
-	}
-}

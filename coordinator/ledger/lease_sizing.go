@@ -1,0 +1,79 @@
+package ledger
+
+import (
+	"cmp"
+
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+)
+
+// batchSizedForWorker returns a batch that starts at the beginning of a free range, and is sized for the given worker. It
+// doesn't add the batch to the stage's batches.
+func (l *Ledger) batchSizedForWorker(stage *stage, worker *workers.Worker, from, to model.Position) batch {
+	request := l.sizingRequestForWorker(stage, worker)
+	request.AllowsTrialSize = true
+	batch := batch{stage: stage, kind: stage.batchKind(), from: from, to: l.nextBatchEnd(stage, from, to, request)}
+	if request.PositionsPerSecond > 0 && !l.isExpectedToFinishInTime(&batch, worker, 1) {
+		// Size the batch for only half of the worker's remaining time, because the batch may end at a later
+		// position than requested.
+		maxPositions := stage.speed.forWorkerWithLink(worker) * (worker.AllocationEndsAt.Sub(l.now) - allocationEndMargin).Seconds() / 2
+		request.MaxPositions = model.Position(max(min(maxPositions, float64(batch.to-from)), 1))
+		batch.to = min(batch.to, l.nextBatchEnd(stage, from, to, request))
+	}
+	return batch
+}
+
+// sizingRequestForWorker is like sizingRequestAtSpeed, with the measurements of one worker.
+func (l *Ledger) sizingRequestForWorker(stage *stage, worker *workers.Worker) batching.SizeRequest {
+	request := l.sizingRequestAtSpeed(stage, stage.speed.forWorker(worker))
+	request.Cost = stage.costs.costOnWorker(worker)
+	return request
+}
+
+// sizingRequestAtSpeed collects the values that package batching needs to size a stage's next batch for a worker of the given speed.
+func (l *Ledger) sizingRequestAtSpeed(stage *stage, speed float64) batching.SizeRequest {
+	request := batching.SizeRequest{
+		FreePositions:      stage.freePositions.PositionCount,
+		Slots:              l.availableParallelism(stage),
+		InputStillGrowing:  stage.durable.InputStillGrowing,
+		PositionsPerSecond: speed,
+		Cost:               stage.costs.latestCost,
+		Timeout:            l.timeoutForBatchSizing(stage),
+		MaxPositions:       stage.durable.MaxBatchPositions,
+		BroadcastBytes:     stage.inputSizes.BroadcastBytes,
+		IsComputeHeavy:     stage.wasRebalanced || stage.runsUserCode(),
+		RunsUserCode:       stage.runsUserCode(),
+	}
+	// Raise the size limit to the largest successful batch. If such a batch fitted into memory, the earlier
+	// failure was caused by a record and not by the batch size.
+	if request.MaxPositions > 0 {
+		request.MaxPositions = max(request.MaxPositions, stage.durable.LargestBatchPositions)
+	}
+	// Also count the slots that pools will add. Otherwise a pool's first worker would get the whole stage.
+	if bySlots := speed == 0 || stage.isPartitioned(); bySlots && request.IsComputeHeavy {
+		request.Slots = max(request.Slots, l.expectedPoolSlots(stage))
+	}
+	return request
+}
+
+// nextBatchEnd returns the end position for a new batch that starts at the beginning of a free range.
+func (l *Ledger) nextBatchEnd(stage *stage, from, to model.Position, request batching.SizeRequest) model.Position {
+	switch {
+	case stage.isPartitioned():
+		return stage.inputSizes.NextBatchEnd(from, to, &l.cfg.BatchSizing, l.cfg.LargeStageBytes, request)
+	case !stage.hasRecordLayout():
+		return to
+	case stage.isSizedByCallTime():
+		if stage.hasRowLimit() {
+			request.MaxPositions = min(cmp.Or(request.MaxPositions, endOfInput), stage.maxBatchSizeForRowLimit(request.Slots))
+		} else {
+			request.DownstreamCapacity = l.maxBatchPositions(stage)
+		}
+		return stage.callBatchSizer.NextBatchEnd(stage.layout, from, to, &l.cfg.BatchSizing, request)
+	case stage.hasRowLimit():
+		probe := stage.layout.MaxSizeForLimitQuery(&l.cfg.BatchSizing, stage.plan.GetPrefixLimit(), stage.durable.DonePrefixEnd, request.Slots)
+		request.MaxPositions = min(cmp.Or(request.MaxPositions, probe), probe)
+	}
+	return stage.layout.NextBatchEnd(from, to, &l.cfg.BatchSizing, request)
+}

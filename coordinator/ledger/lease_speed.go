@@ -1,0 +1,89 @@
+package ledger
+
+import (
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+)
+
+// speedEstimate is the speed of workers in a stage, in positions per second. It excludes the time spent waiting for a
+// network link. It is 0 while unknown.
+type speedEstimate struct {
+	meanPositionsPerSecond float64
+	linkSecondsPerPosition float64 // additional seconds per position spent on a network link
+	byWorker               map[model.WorkerID]float64
+}
+
+// speedSmoothingWeight is the weight of a new measurement in the moving average of a pace.
+const speedSmoothingWeight = 0.3
+
+func (e *speedEstimate) recordMeasurement(worker *workers.Worker, positions model.Position, took, onLink model.Duration) {
+	measured := float64(positions) / max(took.Seconds(), 1e-6)
+	link := onLink.Seconds() / float64(max(positions, 1))
+	smooth := func(old float64) float64 {
+		if old == 0 {
+			return measured
+		}
+		return old + speedSmoothingWeight*(measured-old)
+	}
+	if e.byWorker == nil {
+		e.byWorker = map[model.WorkerID]float64{}
+		e.linkSecondsPerPosition = link
+	}
+	e.linkSecondsPerPosition += speedSmoothingWeight * (link - e.linkSecondsPerPosition)
+	e.meanPositionsPerSecond, e.byWorker[worker.ID] = smooth(e.meanPositionsPerSecond), smooth(e.byWorker[worker.ID])
+	worker.RelativeSpeed += speedSmoothingWeight * (measured/e.meanPositionsPerSecond - worker.RelativeSpeed)
+}
+
+// setInitialEstimate estimates the pace from a previous leader's totals or a running batch's progress.
+func (e *speedEstimate) setInitialEstimate(positions float64, took time.Duration) {
+	if positions > 0 && took > 0 {
+		e.meanPositionsPerSecond = positions / took.Seconds()
+	}
+}
+
+// seedSpeedFromProgress guesses a stage's pace from a running batch, if there is no measurement yet.
+func (l *Ledger) seedSpeedFromProgress(lease *lease) {
+	batch := lease.batch
+	if batch.kind != model.KindProcess || batch.stage.speed.meanPositionsPerSecond > 0 {
+		return
+	}
+	if size := l.inputBytes(batch); lease.lastProgress.GetBytes() < size {
+		batch.stage.speed.setInitialEstimate(float64(batch.to-batch.from)*float64(lease.lastProgress.GetBytes())/float64(size), lease.ageAtLastProgress)
+	}
+}
+
+// forWorker returns a worker's pace in the stage. If the worker has no measurement yet, it returns the stage's mean pace,
+// scaled by the worker's relative speed.
+func (e *speedEstimate) forWorker(worker *workers.Worker) float64 {
+	if own := e.byWorker[worker.ID]; own > 0 {
+		return own
+	}
+	return e.meanPositionsPerSecond * worker.RelativeSpeed
+}
+
+// forWorkerWithLink returns a worker's pace, including the time spent on a network link.
+func (e *speedEstimate) forWorkerWithLink(worker *workers.Worker) float64 {
+	own := e.forWorker(worker)
+	return own / (1 + own*e.linkSecondsPerPosition)
+}
+
+// estimatedDuration returns the batch's expected duration on a worker, or 0 if it is unknown.
+func (b *batch) estimatedDuration(worker *workers.Worker) model.Duration {
+	return b.durationAtSpeed(b.stage.speed.forWorkerWithLink(worker))
+}
+
+// estimateExcludingLink is like estimate, but excludes the time spent waiting for a network link.
+func (b *batch) estimateExcludingLink(worker *workers.Worker) model.Duration {
+	return b.durationAtSpeed(b.stage.speed.forWorker(worker))
+}
+
+// durationAtSpeed returns the batch's duration at a pace, or 0 if it is unknown.
+func (b *batch) durationAtSpeed(speed float64) model.Duration {
+	// The pace applies only to the stage's normal batches, not to executors or to searches for a bad record.
+	if speed == 0 || b.kind != b.stage.batchKind() {
+		return 0
+	}
+	return model.Duration(min(float64(b.to-b.from)/speed, 3600) * 1e9)
+}

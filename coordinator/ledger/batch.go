@@ -10,16 +10,20 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
+// A batch exists from the moment at which its range is cut from the stage's free positions until that range is done or
+// becomes free again. It outlives its leases, and so carries what must be remembered between attempts. This file
+// defines the batch and its phases; the package comment has a diagram of the transitions.
+
 // batch is a range of positions that has been cut from its stage's input, and is not done yet.
 type batch struct {
 	stage    *stage
 	kind     model.LeaseKind
 	from, to model.Position
 	number   uint32
-	// isPlaceholder marks a placeholder. It stands for the first batch of a free range, which has not been cut yet.
+	// isPlaceholder means that the batch only stands for the first batch of a free range, which has not been cut yet.
 	isPlaceholder bool
 
-	phase   batchPhase // changed only by the method enter
+	phase   batchPhase // changed only by setPhase
 	lease   *lease     // set if and only if the phase is batchLeased
 	retryAt model.Time // set if and only if the phase is batchDelayed
 
@@ -42,7 +46,7 @@ type attemptHistory struct {
 	callRetriesExhausted bool       // the batch is one record whose calls have used up their retries
 	rerunForbidden       bool       // the batch has started, and may not start again
 
-	retriesOnOtherHost bool // Lease.tries_elsewhere of the last lease
+	retriesOnOtherHost bool // the last lease promised that another host would retry a failed invocation
 	usedExtraAttempt   bool // the batch has been granted its extra attempt
 	// failedOnlyOnFullDisks means that all the failures behind blamedFailure were full disks.
 	failedOnlyOnFullDisks bool
@@ -52,11 +56,12 @@ type attemptHistory struct {
 	diskFullErr       attemptError
 	diskWaitStartedAt model.Time // when the batch first waited for disk space; 0 for never
 
-	firstRetryNumber uint32 // the retry number that the next lease starts at; see Lease.first_retry
+	firstRetryNumber uint32 // the retry number that the next lease starts at; see Lease.first_retry_number
 	// factsRequiredToRetry is the number of facts up to and including the fact that postponed this retry.
 	factsRequiredToRetry uint64
 
-	// outOfMemoryAtBytes is the most memory that the batch has run out of while it had a whole worker; 0 if it never has.
+	// outOfMemoryAtBytes is the most memory that the batch has run out of while it had a whole worker; 0 if it never
+	// has.
 	outOfMemoryAtBytes int64
 
 	// knownMinDuration is a lower bound on the batch's duration. It comes from attempts that were cut off when their
@@ -76,7 +81,7 @@ type bisectionState struct {
 type slotPolicy uint8
 
 const (
-	slotPolicyDefault  slotPolicy = iota // one slot, or all free slots if the batch can use them (see spreads)
+	slotPolicyDefault  slotPolicy = iota // one slot, or all free slots if the batch can use them (see getsAllFreeSlots)
 	slotPolicyOneSlot                    // the batch was preempted, and now gets only one slot
 	slotPolicyAllSlots                   // the batch needs all of a worker's memory
 )
@@ -108,8 +113,8 @@ func (p batchPhase) String() string {
 // legalPhaseTransitions lists the phases that may follow each phase.
 //
 // Some transitions are unusual. A waiting batch becomes leased when a worker attaches that already has a lease for
-// it (see adopt). A waiting batch is dropped when a late attempt finishes its range, or when its stage ends. A batch
-// that has used its only attempt becomes delayed instead of ready (see makeBatchReady).
+// it (see tryAdoptLease). A waiting batch is dropped when a late attempt finishes its range, or when its stage ends. A
+// batch that has used its only attempt becomes delayed instead of ready (see makeBatchReady).
 var legalPhaseTransitions = [...][]batchPhase{
 	batchUndecided: {batchReady, batchLeased, batchDelayed, batchSuspect, batchParked, batchDropped},
 	batchReady:     {batchLeased, batchDelayed, batchParked, batchDropped}, // failOrPauseIfIneligible may delay or park a ready batch
@@ -128,14 +133,17 @@ func (b *batch) setPhase(next batchPhase) {
 	if !slices.Contains(legalPhaseTransitions[b.phase], next) {
 		panic(fmt.Sprintf("ledger: batch %d of job %d is %v, and can't become %v", b.number, b.stage.job.ID, b.phase, next))
 	}
+
 	stage := b.stage
 	if b.phase == batchReady {
 		i := stage.readyBatchIndex(b)
 		stage.readyBatches = slices.Delete(stage.readyBatches, i, i+1)
 	}
+
 	b.phase = next
 	b.lease = nil
 	b.retryAt = 0
+
 	switch next {
 	case batchReady:
 		stage.readyBatches = slices.Insert(stage.readyBatches, stage.readyBatchIndex(b), b)
@@ -161,11 +169,11 @@ func (b *batch) awaitsOtherBatches() bool {
 	return b.phase == batchSuspect || b.phase == batchParked
 }
 
-// addBatch cuts a batch from the stage's free positions, and returns it. The caller must then set the batch's
-// phase.
+// addBatch cuts a batch from the stage's free positions, and returns it. The caller must then set the batch's phase.
 func (l *Ledger) addBatch(stage *stage, from, to model.Position) *batch {
 	stage.job.lastBatchNumber++
 	batch := &batch{stage: stage, kind: stage.batchKind(), from: from, to: to, number: stage.job.lastBatchNumber}
+
 	// If a duplicate lease still runs on this range, continue from its attempt number. Programs use that number in
 	// file names, so it must not repeat.
 	for _, lease := range stage.duplicateLeases {
@@ -173,6 +181,7 @@ func (l *Ledger) addBatch(stage *stage, from, to model.Position) *batch {
 			batch.leasesGranted = max(batch.leasesGranted, lease.batch.leasesGranted)
 		}
 	}
+
 	stage.freePositions.Subtract(from, to)
 	stage.batches.Insert(from, to, batch)
 	return batch
@@ -182,7 +191,7 @@ func (l *Ledger) addBatch(stage *stage, from, to model.Position) *batch {
 func (l *Ledger) makeBatchReady(batch *batch) {
 	if batch.isRerunForbidden() {
 		// Leave the batch to endBatchDelay in a later step, because its verdict may end the job.
-		l.delayBatch(batch, 1)
+		l.delayBatch(batch, time.Nanosecond)
 		return
 	}
 	batch.setPhase(batchReady)
@@ -196,11 +205,11 @@ func (l *Ledger) delayBatch(batch *batch, d time.Duration) {
 	l.setTimer(batch.retryAt, func() { l.endBatchDelay(batch) })
 }
 
-// endBatchDelay runs when a batch's delay ends.
+// endBatchDelay makes a delayed batch ready, or applies the failure policy if the batch must not run again.
 func (l *Ledger) endBatchDelay(batch *batch) {
 	switch {
 	case batch.phase != batchDelayed || batch.retryAt > l.now:
-		return
+		return // the timer is out of date
 	case batch.isRerunForbidden():
 		l.applyVerdict(batch, l.buildFailedBatch(batch).DecideAfterLastStart())
 	default:
@@ -220,11 +229,12 @@ func (b *batch) coversStage() bool {
 	return b.kind == model.KindProcess && b.to-b.from == durable.PositionCount && !durable.InputStillGrowing
 }
 
-// inputBytes is the size of a batch's input.
+// inputBytes returns the approximate size of a batch's input.
 func (l *Ledger) inputBytes(batch *batch) int64 {
 	stage := batch.stage
 	if stage.hasRecordLayout() {
 		return stage.layout.EstimateBytes(batch.from, batch.to)
 	}
-	return stage.inputSizes.BroadcastBytes + stage.inputSizes.PartitionedBytes/int64(stage.durable.PositionCount)*int64(batch.to-batch.from)
+	bytesPerPosition := stage.inputSizes.PartitionedBytes / int64(stage.durable.PositionCount)
+	return stage.inputSizes.BroadcastBytes + bytesPerPosition*int64(batch.to-batch.from)
 }

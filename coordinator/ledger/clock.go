@@ -27,7 +27,8 @@ func termStartTime(durable *state.State, wall model.Time) model.Time {
 	for _, job := range durable.Jobs {
 		lastLoggedAt = max(lastLoggedAt, job.RunStartedAt(), job.EndedAt, job.ReadersChangedAt)
 	}
-	if skewed := wall.Add(-durable.ClockSkew); skewed.Sub(lastLoggedAt).Abs() < wall.Sub(lastLoggedAt).Abs() {
+	skewed := wall.Add(-durable.ClockSkew)
+	if skewed.Sub(lastLoggedAt).Abs() < wall.Sub(lastLoggedAt).Abs() {
 		return max(skewed, lastLoggedAt)
 	}
 	return max(wall, lastLoggedAt)
@@ -39,6 +40,7 @@ func (l *Ledger) HasWallClockJumped(at, wall model.Time) bool {
 	return (wall.Sub(at) - l.state.ClockSkew).Abs() > clockSkewTolerance
 }
 
+// handleWallClockRead logs the new skew if the wall clock has jumped.
 func (l *Ledger) handleWallClockRead(e WallClockRead) {
 	if l.HasWallClockJumped(l.now, e.WallTime) {
 		l.logFact(&facts.ClockSkewSet{At: int64(l.now), Skew: int64(e.WallTime.Sub(l.now))})

@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/retries"
 )
 
-// Config holds the ledger's limits and settings.
+// Config holds the ledger's limits and settings. Start from [DefaultConfig], because the zero value is not usable.
 type Config struct {
 	Fleet       workers.Config
 	BatchSizing batching.Config
@@ -33,8 +33,8 @@ type Config struct {
 	// batches: a circuit breaker's trial, a batch that runs alone after a crash, and a straggler whose speculative
 	// attempts have overtaken it.
 	NoProgressTimeout time.Duration
-	// SpeculationFactor is the threshold for speculative execution. A batch gets a second attempt when its remaining time is at
-	// least SpeculationFactor times the expected duration of a new attempt. 0 turns speculation off.
+	// SpeculationFactor is the threshold for speculative execution. A batch gets a second attempt when its remaining
+	// time is at least SpeculationFactor times the expected duration of a new attempt. 0 turns speculation off.
 	SpeculationFactor float64
 	// IdenticalFailureLimit is how many batches in a row must fail with the same error to open the breaker; see also
 	// failJobAfterOtherBatches. MaxBreakerCooldown is the longest wait between trials.
@@ -45,8 +45,8 @@ type Config struct {
 	// with at least MinMergeBytes in total, they are merged before a later stage reads them.
 	MergeFanIn    int
 	MinMergeBytes int64
-	// MaxInlineResultBytes is the size of the largest result that stays in the ledger instead of the store. MaxInlineLeaseBytes
-	// limits the bytes of input data that are sent inside a lease.
+	// MaxInlineResultBytes is the size of the largest result that stays in the ledger instead of the store.
+	// MaxInlineLeaseBytes limits the bytes of input data that are sent inside a lease.
 	MaxInlineResultBytes, MaxInlineLeaseBytes int
 	// MaxOutputsReadPerStage limits the outputs that a stage reads, so that a lease fits into a message.
 	MaxOutputsReadPerStage int
@@ -55,7 +55,7 @@ type Config struct {
 	MaxUnreadBytes   int64
 	MaxUnreadOutputs int
 
-	// SlotQuotasByUser limit each named user's slots across all jobs. DefaultSlotQuota applies to the other
+	// SlotQuotasByUser limits each named user's slots across all jobs. DefaultSlotQuota applies to the other
 	// users; 0 is no limit.
 	SlotQuotasByUser map[string]int
 	DefaultSlotQuota int
@@ -65,23 +65,23 @@ type Config struct {
 	// PlanTimeout is the time limit for planning a job that has no batch timeout. MaxBatchTimeout is an upper bound on
 	// every job's batch timeout, or 0 for no bound.
 	PlanTimeout, MaxBatchTimeout time.Duration
-	// JobRetention is the default time for which an ended job and its result are kept. RetriableJobRetention applies instead if it
-	// is longer, and the job can be retried.
+	// JobRetention is the default time for which an ended job and its result are kept. RetriableJobRetention applies
+	// instead if it is longer, and the job can be retried.
 	JobRetention, RetriableJobRetention time.Duration
 	// RetentionAfterRead is how long a job is kept after its last reader has left, in case that reader resumes.
 	// MaxRetentionExtension is the longest time by which readers can delay a job's expiry.
 	RetentionAfterRead, MaxRetentionExtension time.Duration
-	// KeyRetention is how long a submission's key is remembered after its job is gone. TemporaryKeyRetention applies instead
-	// if the client generated the key itself.
+	// KeyRetention is how long a submission's key is remembered after its job is gone. TemporaryKeyRetention applies
+	// instead if the client generated the key itself.
 	KeyRetention, TemporaryKeyRetention time.Duration
-	// MaxEndedJobs limits the number of ended jobs. MaxLiveJobs limits the number of live jobs. MaxCordonedWorkers limits the
-	// number of cordoned worker names.
+	// MaxEndedJobs limits the number of ended jobs. MaxLiveJobs limits the number of live jobs. MaxCordonedWorkers
+	// limits the number of cordoned worker names.
 	MaxEndedJobs, MaxLiveJobs, MaxCordonedWorkers int
 	// MaxSubmissionKeys limits how many submission keys are remembered for jobs that are gone. Each key takes about 700
 	// bytes.
 	MaxSubmissionKeys int
 
-	// MaxJobMemoryBytes limits the memory of live and kept jobs, in bytes.
+	// MaxJobMemoryBytes limits the memory of live and retained jobs.
 	MaxJobMemoryBytes int64
 
 	// UnschedulableTimeout is how long a job waits for a worker that can run it.
@@ -89,16 +89,15 @@ type Config struct {
 	// UploadIdleTimeout is how long a job waits for its uploads while its client sends nothing.
 	UploadIdleTimeout time.Duration
 
-	// InProcessWorker is set if the only worker runs in the client's process. Errors then don't name the
-	// worker.
+	// InProcessWorker is set if the only worker runs in the client's process. Errors then don't name the worker.
 	InProcessWorker bool
-	// PlanningWorkerName is the name of the in-process worker if remote hosts help it, and is empty otherwise. That worker then
-	// only plans and commits, and the hosts do everything else.
+	// PlanningWorkerName is the name of the in-process worker if remote hosts help it, and is empty otherwise. That
+	// worker then only plans and commits, and the hosts do everything else.
 	PlanningWorkerName string
 	// SingleWorker means that the cluster never has a second worker.
 	SingleWorker bool
-	// MaxBuiltinStageLeases limits the leases of a stage that runs no program or function; 0 means no limit. It is meant for a
-	// in-process worker that has more slots than cores.
+	// MaxBuiltinStageLeases limits the leases of a stage that runs no program or function; 0 means no limit. It is
+	// meant for an in-process worker that has more slots than cores.
 	MaxBuiltinStageLeases int
 }
 
@@ -115,14 +114,21 @@ func DefaultConfig() Config {
 			ShuffleBlockBytes: 256 << 10, MaxMergeFanIn: 128, MinBlocksSavedByMerge: 32,
 			InitialMaxRecords: 10_000, InitialMinRecords: 1, MaxRecords: 8_000_000, MaxFiles: 2048,
 		},
+
 		FailoverGrace: 10 * time.Second, SuspensionThreshold: 200 * time.Millisecond,
 		BackoffMin: 100 * time.Millisecond, BackoffMax: 30 * time.Second, RecallQueuedAfter: 20 * time.Millisecond,
-		LargeStageBytes: 4 << 20, MaxConsecutiveLosses: 10, NoProgressTimeout: time.Minute, SpeculationFactor: 1.5, IdenticalFailureLimit: 4, MaxBreakerCooldown: time.Minute,
+		MaxConsecutiveLosses: 10, NoProgressTimeout: time.Minute, SpeculationFactor: 1.5,
+		IdenticalFailureLimit: 4, MaxBreakerCooldown: time.Minute,
 		PreemptAfter: 30 * time.Second, PlanTimeout: 10 * time.Minute,
-		MergeFanIn: 64, MinMergeBytes: 8 << 20,
-		MaxInlineResultBytes: 16 << 10, MaxInlineLeaseBytes: 8 << 20, MaxOutputsReadPerStage: 500_000, MaxUnreadBytes: 1 << 30, MaxUnreadOutputs: 2_000,
-		JobRetention: time.Hour, RetriableJobRetention: retries.Keep, RetentionAfterRead: 15 * time.Minute, MaxRetentionExtension: 24 * time.Hour,
+
+		LargeStageBytes: 4 << 20, MergeFanIn: 64, MinMergeBytes: 8 << 20,
+		MaxInlineResultBytes: 16 << 10, MaxInlineLeaseBytes: 8 << 20, MaxOutputsReadPerStage: 500_000,
+		MaxUnreadBytes: 1 << 30, MaxUnreadOutputs: 2_000,
+
+		JobRetention: time.Hour, RetriableJobRetention: retries.Keep,
+		RetentionAfterRead: 15 * time.Minute, MaxRetentionExtension: 24 * time.Hour,
 		KeyRetention: 30 * 24 * time.Hour, TemporaryKeyRetention: 10 * time.Minute,
+
 		MaxEndedJobs: 1_000, MaxLiveJobs: 20_000, MaxCordonedWorkers: 100_000, MaxSubmissionKeys: 200_000,
 		MaxJobMemoryBytes: 256 << 20, UnschedulableTimeout: 24 * time.Hour, UploadIdleTimeout: 10 * time.Minute,
 	}

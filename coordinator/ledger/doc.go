@@ -1,6 +1,6 @@
 // Package ledger schedules jobs: it cuts batches, leases them to workers, and decides what each
 // failure means. It is deterministic and does no I/O. [Ledger.Step] takes an event, the time and a
-// random seed, and returns what the shell must do.
+// random seed, and returns what the shell, which is the code that does the I/O, must do.
 //
 // A fact is a state change. It is applied to the leader's [state.State] at once, and to each replica when the
 // replica reads the log. A deferred order is one that others rely on, so the shell delays it until all earlier facts
@@ -9,10 +9,11 @@
 //
 // Each open stage has one role, such as planning, a stream or a commit; stage_roles.go lists the roles.
 //
-// To learn the package, follow one batch through ledger.go, batch.go, lease_grant.go, lease_outcome.go,
-// lease_end.go, lease_expiry.go and worker_sessions.go, and then read package coordinator/dispatch, which
-// carries out the orders. A failed attempt continues with the function fail in fail_policy.go. It asks package verdict
-// what happens to the batch, while package blame decides which hosts the next attempt should avoid.
+// To learn the package, follow one batch through ledger.go, batch.go, lease_grant.go, lease_issue.go,
+// lease_outcome.go, lease_success.go, lease_end.go, lease_expiry.go and worker_sessions.go, and then read package
+// coordinator/dispatch, which carries out the orders. A failed attempt continues with handleFailedAttempt in
+// fail_policy.go. It asks package verdict what happens to the batch, while package blame decides which hosts the next
+// attempt should avoid.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 //
@@ -22,12 +23,12 @@
 // the same time, but only one result may count. A lease's expiry only decides when to try again. Correctness rests on
 // the log, and on the fence ([model.Fence]), which names one attempt and counts the facts that it requires.
 //
-//  1. The leader grants a lease. Ordinary grants are not logged. The log has only a bound for each stage, HandedOut,
+//  1. The leader grants a lease. Ordinary grants are not logged. The log has only a high-water mark for each stage,
 //     up to which positions may be leased.
 //  2. Each heartbeat renews all leases of its worker. Without heartbeats, they expire.
 //  3. The worker writes its output, and reports the outcome until it is acknowledged.
-//  4. The leader accepts a success that is still needed (see staleAttemptReason). It ends the other leases of that range, and
-//     logs RangeDone.
+//  4. The leader accepts a success that is still needed (see staleAttemptReason). It ends the other leases of
+//     that range, and logs RangeDone.
 //  5. The leader acknowledges the outcome when that fact is durable.
 //
 // Invariants (a script is in testdata; a quoted name is a planted bug that the simulator must find, from
@@ -46,8 +47,8 @@
 //   - With --retries 0, an interrupted batch of the user's code starts again only if the user retries the job. So its
 //     start is logged before its grant is sent. Streams are exempt. norerun.txt, norerun_failover.txt; "retries: a new
 //     leader starts a batch without retries again".
-//   - A grant beyond the durable HandedOut waits for the log, so the next leader knows which positions may be leased.
-//     handed-out.txt.
+//   - A grant beyond the durable high-water mark waits for the log, so the next leader knows which positions may be
+//     leased. handed-out.txt.
 //   - Gossip alone ends no lease: the worker's session must also be broken or silent. "gossip alone makes a worker
 //     dead".
 //
@@ -60,7 +61,7 @@
 //     see package internal/engine/exchange.
 //   - Of the leader, before RangeDone is durable: workers report their leases and outcomes to the next leader, which
 //     adopts the leases that are still needed. It waits for these workers, at most for [Config.FailoverGrace], before it
-//     leases the positions below HandedOut again.
+//     leases the positions below the high-water mark again.
 //   - Of the leader, after that: the worker repeats the outcome if the acknowledgement was lost. The range is done
 //     already, and doesn't count again.
 //
@@ -85,7 +86,7 @@
 //	│                                                                               │
 //	└─────────────────────────────── its lease ends ────────────────────────────────┘
 //
-// The picture shows the usual transitions. The variable transitions in batch.go lists all legal transitions, and
+// The picture shows the usual transitions. The variable legalPhaseTransitions lists all legal ones, and
 // batch.setPhase panics on any other.
 //
 // The phase is independent of the batch's kind. A batch that searches for a bad record goes through
@@ -101,15 +102,15 @@
 //
 // # Terms
 //
-//   - ancestor: the original batch from which a smaller batch was split.
-//   - alone: as the only lease on a worker. A batch that may have crashed a worker is isolated: it must run alone.
+//   - root batch: the original batch from which a smaller batch was split.
+//   - isolation: running as the only lease on a worker, as a batch must if it may have crashed a worker.
 //   - rebalance: to stop a slow stage's few batches, and cut their ranges again for all slots.
 //   - stage of calls: a stage with a function, or a program for each record. Its batches can stop before any
 //     record.
 //   - return records: to give back the records of a batch that wait behind a running call.
 //   - postpone: to leave the retry of a failed call to a later lease.
-//   - rank: how strongly a batch avoids a worker, because of the failures of that worker and its host.
-//   - ineligibility: a worker can't run a batch or a stage, because it lacks a file, a program or room.
+//   - penalty: how strongly a batch avoids a worker, because of the failures of that worker and its host.
+//   - ineligibility: a worker can't run a batch or a stage, because it lacks a file, a program or disk space.
 //   - inline group, spill: an inline group is a series of small neighbouring outputs in the ledger's state. To spill
 //     it is to move it into an object.
 //   - item: the file or value of a call, a bad record, or else the input of a batch.

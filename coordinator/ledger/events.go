@@ -17,12 +17,12 @@ type Event any
 
 // Events from clients.
 type (
-	// JobSubmitted: a client submitted a job.
+	// JobSubmitted reports that a client submitted a job.
 	JobSubmitted struct {
-		// Key makes the submission idempotent, unless it is empty. If the key is in use, the answer names its
+		// Key makes the submission idempotent, unless it is empty. If the key is in use, the response names its
 		// job, and the shell decides whether that is the same job.
 		Key string
-		// IsTemporaryKey: the client generated Key itself, only so that it can safely repeat its call.
+		// IsTemporaryKey is set if the client generated Key itself, only so that it can safely repeat its call.
 		IsTemporaryKey bool
 		Settings       *facts.JobSettings
 		// Spec is the job as its user wrote it. Equal jobs have equal bytes.
@@ -37,25 +37,25 @@ type (
 		// the request to retry that job.
 		RetryFirst *JobRetried
 	}
-	// UploadProgressed: a client is uploading files of a job.
+	// UploadProgressed reports that a client is uploading files of a job.
 	UploadProgressed struct{ Job model.JobID }
-	// FilesUploaded: a client has uploaded all files of a job.
+	// FilesUploaded reports that a client has uploaded all files of a job.
 	FilesUploaded struct{ Job model.JobID }
-	// JobCancelled: a client cancelled a job.
+	// JobCancelled reports that a client cancelled a job.
 	JobCancelled struct {
 		Job    model.JobID
 		Reason string
 	}
-	// JobPaused: a client paused or resumed a job.
+	// JobPaused reports that a client paused or resumed a job.
 	JobPaused struct {
 		Job    model.JobID
 		Paused bool
 	}
-	// JobRemoved: a client asked to delete an ended job and its result.
+	// JobRemoved reports that a client asked to delete an ended job and its result.
 	JobRemoved struct{ Job model.JobID }
-	// DeadLettersDropped: a client asked to delete a job's dead letters.
+	// DeadLettersDropped reports that a client asked to delete a job's dead letters.
 	DeadLettersDropped struct{ Job model.JobID }
-	// JobRetried: a client wants an ended job to continue.
+	// JobRetried reports that a client wants an ended job to continue.
 	JobRetried struct {
 		Job model.JobID
 		// The remaining fields have the same meaning as in facts.JobReopened.
@@ -64,24 +64,24 @@ type (
 		RequestID          string
 		RequestHash        uint64
 	}
-	// ReaderOpened: a client began to read a job's result, dead letters or logs.
+	// ReaderOpened reports that a client began to read a job's result, dead letters or logs.
 	ReaderOpened struct{ Job model.JobID }
-	// ReaderClosed: a client's read of a job's result, dead letters or logs has ended or broken off.
+	// ReaderClosed reports that a client's read of a job's result, dead letters or logs has ended or broken off.
 	ReaderClosed struct{ Job model.JobID }
-	// ResultSent: a read-once result was sent to its client up to a position.
+	// ResultSent reports that a read-once result was sent to its client up to a position.
 	ResultSent struct {
 		Job model.JobID
 		To  model.Position
 	}
-	// ResultConsumed: a client has received a read-once result up to a position, which is the end of a finished
-	// range.
+	// ResultConsumed reports that a client has received a read-once result up to a position, which is the end of a
+	// finished range.
 	ResultConsumed struct {
 		Job model.JobID
 		To  model.Position
 	}
 )
 
-// OutputSpilled: the shell has written the object that a [Spill] order asked for.
+// OutputSpilled reports that the shell has written the object that a [SpillOutputs] order asked for.
 type OutputSpilled struct {
 	Range  model.Range
 	Object string
@@ -90,29 +90,29 @@ type OutputSpilled struct {
 
 // Events from operators.
 type (
-	// WorkersCordoned: an operator stopped or resumed new leases for workers.
+	// WorkersCordoned reports that an operator stopped or resumed new leases for workers.
 	WorkersCordoned struct {
 		Workers  []model.WorkerID
 		Cordoned bool
 	}
-	// PoolReported: a pool reported its state, or announced that it is shutting down.
+	// PoolReported carries a pool's state, or announces that the pool is shutting down.
 	PoolReported struct {
 		Pool           *pb.Pool
 		IsShuttingDown bool
 	}
-	// PoolScaled: an operator requested a new range for a pool. An unknown pool is ignored.
+	// PoolScaled reports that an operator requested a new range for a pool. An unknown pool is ignored.
 	PoolScaled struct {
 		Pool  string
 		Range *pb.PoolRange
 	}
-	// LivenessChanged: the leader has gained or lost its standbys or its workers.
+	// LivenessChanged reports that the leader has gained or lost its standbys or its workers.
 	LivenessChanged struct{ state.LeaderLiveness }
-	// NameBanned: an operator banned a name, or lifted the ban.
+	// NameBanned reports that an operator banned a name, or lifted the ban.
 	NameBanned struct {
 		Name   string
 		Banned bool
 	}
-	// WorkerDrainRequested: an operator asked workers to return their waiting leases, finish the running
+	// WorkerDrainRequested reports that an operator asked workers to return their queued leases, finish the running
 	// ones within a time, and leave. Detached workers are ignored.
 	WorkerDrainRequested struct {
 		Workers []model.WorkerID
@@ -122,7 +122,7 @@ type (
 
 // Events about a worker's connection and liveness.
 type (
-	// WorkerAttached: a worker opened a session and reported its leases.
+	// WorkerAttached reports that a worker opened a session, and lists the leases that the worker holds.
 	WorkerAttached struct {
 		workers.Hello
 		// CertificateName is the name in the worker's certificate; empty without TLS.
@@ -133,19 +133,19 @@ type (
 		// Outcomes are the worker's unacknowledged outcomes.
 		Outcomes []*workpb.Outcome
 	}
-	// SessionLost: a session broke or fell silent.
+	// SessionLost reports that a session broke or fell silent.
 	SessionLost struct {
 		Worker  model.WorkerID
 		Session model.SessionID
 	}
-	// WorkerPortClosed: a worker's session broke, and its address then refused a connection. These two facts prove
-	// that the worker is dead.
+	// WorkerPortClosed reports that a worker's session broke, and its address then refused a connection. These two
+	// facts prove that the worker is dead.
 	WorkerPortClosed struct {
 		Worker  model.WorkerID
 		Session model.SessionID // the session that broke
 	}
-	// GossipStateChanged: gossip changed the state of a worker's process. The shell reports every change, in order. When
-	// it creates a new ledger, it reports all current states.
+	// GossipStateChanged reports that gossip changed the state of a worker's process. The shell reports every change,
+	// in order. When it creates a new ledger, it reports all current states.
 	GossipStateChanged struct {
 		Worker      model.WorkerID
 		Incarnation uint64
@@ -155,32 +155,32 @@ type (
 
 // Messages in a worker's session.
 type (
-	// HeartbeatReceived: a worker is alive. The heartbeat renews all leases of the session.
+	// HeartbeatReceived reports that a worker is alive. The heartbeat renews all leases of the session.
 	HeartbeatReceived struct {
 		Worker   model.WorkerID
 		Session  model.SessionID
 		Sequence uint64
 		// Progress has an entry for each running lease.
 		Progress []*workpb.Progress
-		// UsedCores and UsedMemoryBytes are the worker's current use, including the programs that it runs. UsedMemoryBytes
-		// is in bytes.
+		// UsedCores and UsedMemoryBytes are the worker's current use, including the programs that it runs.
 		UsedCores       float32
 		UsedMemoryBytes int64
 		DiskFull        bool // see Heartbeat.disk_full
 
 		RefusesShuffleCopies bool // see Heartbeat.refuses_copies
 	}
-	// CreditGranted: a worker can take more leases. If the worker has no free slot, a lease may be queued there
-	// only if its expected duration is less than Ahead.
+	// CreditGranted reports that a worker can take more leases. If the worker has no free slot, a lease may be queued
+	// there only if its expected duration is less than MaxPrefetchDuration.
 	CreditGranted struct {
 		Worker              model.WorkerID
 		Session             model.SessionID
 		Leases              int
 		MaxPrefetchDuration model.Duration
-		// IsRefund: this is a refund for grants that were revoked before they were sent.
+		// IsRefund is set if the credit is a refund for grants that were revoked before they were sent.
 		IsRefund bool
 	}
-	// PermitsRequested: a worker asks for permits, because its calls are waiting on their step's rate limit.
+	// PermitsRequested reports that a worker asks for permits, because its calls are waiting on their step's rate
+	// limit.
 	PermitsRequested struct {
 		Worker  model.WorkerID
 		Session model.SessionID
@@ -188,30 +188,30 @@ type (
 		Step    uint32 // the step's stage number in the job; see Step.job_stage
 		Calls   int
 	}
-	// OutcomesReported: a worker reported how attempts ended.
+	// OutcomesReported carries the outcomes of attempts that have ended on a worker.
 	OutcomesReported struct {
 		Worker   model.WorkerID
 		Session  model.SessionID
 		Outcomes []*workpb.Outcome
 	}
-	// OutputsMigrated: a worker has moved all outputs that it held for a job to the store.
+	// OutputsMigrated reports that a worker has moved all outputs that it held for a job to the store.
 	OutputsMigrated struct {
 		Worker  model.WorkerID
 		Session model.SessionID
 		Job     model.JobID
 	}
-	// WorkerDrainStarted: a worker wants no more leases.
+	// WorkerDrainStarted reports that a worker wants no more leases.
 	WorkerDrainStarted struct {
 		Worker  model.WorkerID
 		Session model.SessionID
 	}
 )
 
-// StoreFilled: the store had no room for a submission.
+// StoreFilled reports that the store had no room for a submission.
 type StoreFilled struct{}
 
-// Ticked: the Wake time of a [Decision] has come.
+// Ticked reports that the WakeAt time of a [Decision] has come.
 type Ticked struct{}
 
-// WallClockRead: the shell reports the leader's wall-clock time. See [Ledger.HasWallClockJumped].
+// WallClockRead carries the leader's wall-clock time. See [Ledger.HasWallClockJumped].
 type WallClockRead struct{ WallTime model.Time }

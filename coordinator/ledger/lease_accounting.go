@@ -10,6 +10,13 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
+// This file keeps the accounts of active leases. A lease counts against its worker's slots, its job's concurrency
+// limit, its user's quota and its job's fair share. registerLease makes all these entries, and endLease reverses them
+// through removeLease and releaseLeaseUsage.
+//
+// A worker starts its leases in grant order, so the ledger infers from that order which leases are running and which
+// are still queued, without waiting for a heartbeat.
+
 // workerLoad is the ledger's scheduling state for one worker. Its leases are in grant order.
 type workerLoad struct {
 	leases             []*lease
@@ -19,8 +26,8 @@ type workerLoad struct {
 	driverReservations []driverReservation
 	driverCount        int           // how many of the leases are drivers
 	idleProcesses      []idleProcess // the worker's idle processes, oldest first
-	// wholeWorkerCooldownEndsAt is set when a whole-worker batch is preempted on this worker. Until that time, other batches of
-	// the same priority go first. Otherwise the preempted batch would take the worker back at once.
+	// wholeWorkerCooldownEndsAt is set when a whole-worker batch is preempted on this worker. Until that time, other
+	// batches of the same priority go first. Otherwise the preempted batch would take the worker back at once.
 	wholeWorkerCooldownEndsAt model.Time
 	// isQueueingPaused stops the ledger from queueing leases at the worker, until the worker has a free slot again.
 	isQueueingPaused bool
@@ -28,7 +35,7 @@ type workerLoad struct {
 	recentFailures []placement.FailedAttempt
 }
 
-// registerLease creates a lease, and charges it to its worker, job and user.
+// registerLease creates a lease, either new or adopted, and accounts for it.
 func (l *Ledger) registerLease(batch *batch, worker *workers.Worker, fence model.Fence, slots int) *lease {
 	lease := &lease{
 		fence:           fence,
@@ -40,83 +47,110 @@ func (l *Ledger) registerLease(batch *batch, worker *workers.Worker, fence model
 		timeout:         l.attemptTimeout(batch),
 		callStartWindow: l.callStartWindow(batch, worker),
 	}
-	if lease.isSlotSharer() {
+	switch {
+	case lease.isSlotSharer(): // has no slot to wait for
 		lease.hasSlot = true
 		lease.startedAt = l.now
 		l.recordStartInHistory(lease)
-	} else if lease.isExecutor() {
+	case lease.isExecutor():
 		l.addExecutor(lease)
-	} else if batch.mayShareSlot() {
+	case batch.mayShareSlot():
 		l.addSlotOwner(lease)
 	}
-	lease.estimatedCostNanos = int64(max(batch.estimatedDuration(worker), l.cfg.BatchSizing.MinDuration)) * int64(slots)
+
+	expectedDuration := max(batch.estimatedDuration(worker), l.cfg.BatchSizing.MinDuration)
+	lease.estimatedCostNanos = int64(expectedDuration) * int64(slots)
 	lease.hasWorkerToItself = batch.needsIsolation && worker.LeaseCount == 0
+
 	batch.setPhase(batchLeased)
 	batch.lease = lease
 	batch.leasesGranted++
 	l.leasesByFence[fence] = lease
 	l.lastGrantAt = l.now
-	load := l.loadsByWorker[worker]
-	// If an isolated lease runs on this worker, it is no longer alone. That can only happen when a lease is
-	// adopted.
-	if len(load.leases) > 0 {
-		load.leases[0].hasWorkerToItself = false
-	}
-	load.leases = append(load.leases, lease)
-	l.recordWarmWorker(batch.stage, worker)
-	if lease.isDriver() {
-		load.driverCount++
-		// The stream now has a driver, so other workers may get its executors.
-		l.needsFleetPass = true
-	}
-	l.markLeasesRunning(worker)
-	load.isQueueingPaused = load.isQueueingPaused && !lease.hasSlot
-	l.fleet.OccupySlots(worker, slots)
-	l.updateBackloggedWorkers(worker)
-	l.scheduleWorkerCheck(worker)
+	l.addToWorkerLoad(lease)
 
 	job := batch.stage.job
 	if r := job.reservation; r != nil && r.isUsableBy(batch) && !lease.isSlotSharer() {
-		l.releaseReservation(r)
+		l.releaseReservation(r) // it has served its purpose
 	}
-	batch.stage.leaseCount++
-	job.leaseCount++
-	job.user.leasedSlots += slots
-	job.waitingSince = l.now
-	job.lastRunnableAt = l.now
-	share := job.fairShare
-	if share.awaitsPreemptedSlot {
-		share.awaitsPreemptedSlot = false
-		share.nextPreemptionAt = l.now
-	}
-	share.lastServedVirtualTime = max(share.lastServedVirtualTime, job.virtualTime-float64(job.pendingCostNanos)/float64(job.weightThousandths))
-	job.pendingCostNanos += lease.estimatedCostNanos
-	job.chargeVirtualTime(lease.estimatedCostNanos)
+	chargeLeaseUsage(lease, l.now)
 	l.requeueJob(job)
 	l.notifyJobChanged(job.ID)
 	return lease
 }
 
+// addToWorkerLoad adds the lease to its worker, where it either starts or queues for a slot.
+func (l *Ledger) addToWorkerLoad(lease *lease) {
+	worker := lease.worker
+	load := l.loadsByWorker[worker]
+
+	// An adopted lease may join one that was running in isolation.
+	if len(load.leases) > 0 {
+		load.leases[0].hasWorkerToItself = false
+	}
+	load.leases = append(load.leases, lease)
+	l.recordWarmWorker(lease.batch.stage, worker)
+	if lease.isDriver() {
+		load.driverCount++
+		l.needsFleetPass = true // other workers may now get the stream's executors
+	}
+
+	l.markLeasesRunning(worker)
+	if lease.hasSlot {
+		load.isQueueingPaused = false
+	}
+	l.fleet.OccupySlots(worker, lease.slots)
+	l.updateBackloggedWorkers(worker)
+	l.scheduleWorkerCheck(worker)
+}
+
+// chargeLeaseUsage counts a lease against concurrency limits and quotas, and charges its estimated cost to its job, so
+// that the job moves back in the fair-share order before the next grant.
+func chargeLeaseUsage(lease *lease, now model.Time) {
+	stage := lease.batch.stage
+	job := stage.job
+	stage.leaseCount++
+	job.leaseCount++
+	job.user.leasedSlots += lease.slots
+
+	// The job is no longer waiting.
+	job.waitingSince = now
+	job.lastRunnableAt = now
+	share := job.fairShare
+	if share.awaitsPreemptedSlot {
+		share.awaitsPreemptedSlot = false
+		share.nextPreemptionAt = now
+	}
+
+	// Leave the estimates for active leases out of the share's clock, because they will still be corrected.
+	pendingVirtualTime := float64(job.pendingCostNanos) / float64(job.weightThousandths)
+	share.lastServedVirtualTime = max(share.lastServedVirtualTime, job.virtualTime-pendingVirtualTime)
+	job.pendingCostNanos += lease.estimatedCostNanos
+	job.chargeVirtualTime(lease.estimatedCostNanos)
+}
+
 // markLeasesRunning marks a worker's leases as running once they have a slot.
 func (l *Ledger) markLeasesRunning(worker *workers.Worker) {
-	taken := 0
+	slotsTaken := 0
 	for _, lease := range l.loadsByWorker[worker].leases {
-		if taken >= worker.Slots {
+		if slotsTaken >= worker.Slots {
 			return
 		}
-		taken += lease.slots
-		if !lease.hasSlot {
-			lease.hasSlot = true
-			lease.startedAt = l.now
-			l.recordStartInHistory(lease)
-			lease.batch.stage.job.runningSlots += lease.slots
-			lease.batch.stage.job.user.addRunningSlots(lease.slots, l.now)
+		slotsTaken += lease.slots
+		if lease.hasSlot {
+			continue
 		}
+
+		lease.hasSlot = true
+		lease.startedAt = l.now
+		l.recordStartInHistory(lease)
+		job := lease.batch.stage.job
+		job.runningSlots += lease.slots
+		job.user.addRunningSlots(lease.slots, l.now)
 	}
 }
 
-// isQueued reports whether a lease is probably still queued at its worker. The ledger infers this from the grant
-// order, in which workers start their leases.
+// isQueued reports whether a lease is probably still queued at its worker.
 func (ls *lease) isQueued() bool { return !ls.hasSlot && !ls.isStartConfirmed }
 
 // removeLease takes a lease out of the worker's list. Leases end roughly in grant order, so the lease is usually near
@@ -137,10 +171,11 @@ func (l *Ledger) releaseLeaseUsage(lease *lease) {
 	if job.user.isAtQuota() {
 		l.needsFleetPass = true
 		// Restart the user's waiting time, because time spent at the quota must not lead to a preemption.
-		for _, s := range job.user.sharesByPriority {
-			l.resetPreemptionWait(s)
+		for _, share := range job.user.sharesByPriority {
+			l.resetPreemptionWait(share)
 		}
 	}
+
 	lease.batch.stage.leaseCount--
 	lease.batch.stage.tryTightenThrottle()
 	job.leaseCount--
@@ -149,8 +184,10 @@ func (l *Ledger) releaseLeaseUsage(lease *lease) {
 		job.runningSlots -= lease.slots
 		job.user.addRunningSlots(-lease.slots, l.now)
 	}
+
+	actualCostNanos := int64(lease.slotTime(l.now.Sub(lease.grantedAt)))
 	job.pendingCostNanos -= lease.estimatedCostNanos
-	job.chargeVirtualTime(int64(l.now.Sub(lease.grantedAt))*int64(lease.slots) - lease.estimatedCostNanos)
+	job.chargeVirtualTime(actualCostNanos - lease.estimatedCostNanos)
 }
 
 // slotTime returns an attempt's elapsed time, multiplied by its slots.
@@ -160,10 +197,10 @@ func (ls *lease) slotTime(elapsed time.Duration) time.Duration {
 
 // takeUnloggedSlotTime returns the slot time that the job has used since it was last logged, and resets that counter.
 func (l *Ledger) takeUnloggedSlotTime(job *job) *pb.SlotTime {
-	t := job.unloggedSlotTime
-	t.Idle = l.totalIdleSlotTime - job.fleetIdleAtLastLog
+	unlogged := job.unloggedSlotTime
+	unlogged.Idle = l.totalIdleSlotTime - job.fleetIdleAtLastLog
 	job.unloggedSlotTime = model.SlotTime{}
 	job.fleetIdleAtLastLog = l.totalIdleSlotTime
 	job.slotTimeLoggedAt = l.now
-	return t.Proto()
+	return unlogged.Proto()
 }

@@ -9,6 +9,13 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
+// Every lease ends in endLease, whether its worker reports an outcome, loses the lease, or has it taken away. endLease
+// first releases what the lease has occupied, then revokes the lease if the worker may still be running it, and finally
+// decides what happens to the batch. That decision depends on the cause, and on whether the attempt had started: a
+// lease that was still queued costs its batch no attempt.
+//
+// A duplicate lease is one whose range has been given to speculative attempts as well; see lease_speculation.go.
+
 // leaseEndCause is why a lease ends.
 type leaseEndCause uint8
 
@@ -31,20 +38,22 @@ var leaseEndPolicies = [...]struct {
 	failureClass model.OutcomeClass
 }{
 	endLost:       {failureClass: model.ClassExpired},
-	endExpired:    {true, model.ClassExpired},
-	endTimedOut:   {true, model.ClassKilledTime},
+	endExpired:    {sendsRevoke: true, failureClass: model.ClassExpired},
+	endTimedOut:   {sendsRevoke: true, failureClass: model.ClassKilledTime},
 	endSuperseded: {sendsRevoke: true},
 	endPreempted:  {sendsRevoke: true},
 }
 
-// endLease is the only function that ends a lease. It also decides what happens to the lease's batch. The exception is
-// a lease whose worker has reported an outcome: then the caller decides.
+// endLease ends a lease, and decides what happens to its batch. If the cause is endReported or endSuperseded, the
+// caller decides instead. The reason is shown to the worker and the user, and may be empty.
 func (l *Ledger) endLease(lease *lease, cause leaseEndCause, reason string) {
 	batch := lease.batch
 	worker := lease.worker
 	job := lease.batch.stage.job
 	wasQueued := lease.isQueued() || lease.isGrantUnsent()
 	hasExpired := cause == endExpired
+
+	// The worker can't have started a lease whose grant it never received.
 	if lease.isGrantUnsent() && cause != endReported && cause != endSuperseded {
 		cause = endReturned
 	}
@@ -60,6 +69,7 @@ func (l *Ledger) endLease(lease *lease, cause leaseEndCause, reason string) {
 	} else {
 		batch.setPhase(batchUndecided)
 	}
+
 	l.fleet.ReleaseSlots(worker, lease.slots)
 	l.updateBackloggedWorkers(worker)
 	l.wakeWorker(worker)
@@ -71,8 +81,6 @@ func (l *Ledger) endLease(lease *lease, cause leaseEndCause, reason string) {
 		l.recordCutOffAttempt(lease, cause)
 	}
 
-	class := leaseEndPolicies[cause].failureClass
-	took := lease.slotTime(l.now.Sub(lease.grantedAt))
 	if hasExpired {
 		l.fleet.MarkSilent(worker)
 	}
@@ -81,46 +89,67 @@ func (l *Ledger) endLease(lease *lease, cause leaseEndCause, reason string) {
 	} else if leaseEndPolicies[cause].sendsRevoke {
 		l.emitRevoke(lease, reason)
 	}
-	switch {
-	case lease.isExecutor():
-		l.removeExecutor(lease, cause)
-	case cause == endReported:
-	case cause == endSuperseded && wasQueued:
-	case cause == endSuperseded && lease.isDuplicate:
-		job.unloggedSlotTime.Speculated += took
-	case cause == endSuperseded:
-		job.unloggedSlotTime.Discarded += took
-	case lease.isDuplicate:
-	case batch.isAtMostOnce() && cause == endCrashed:
-		l.interruptAtMostOnceBatch(batch, worker.ID, formatCrash(worker))
-	case batch.isAtMostOnce() && cause != endReturned && cause != endTimedOut:
-		l.interruptAtMostOnceBatch(batch, worker.ID, cmp.Or(reason, "worker "+string(worker.ID)+" was stopped or lost"))
-	case batch.isAtMostOnce() && cause == endReturned:
-		l.logFact(&facts.RangeStarted{Range: batch.inputRange().Proto()})
-		l.makeBatchReady(batch)
-	case cause == endCrashed && !wasQueued:
-		lease.recordLostCalls()
-		l.isolateCrashedBatch(lease, took)
-	case class != model.ClassUnspecified && !wasQueued:
-		l.handleFailedAttempt(lease, attemptError{class: class, reason: reason}, took)
-	default:
-		if cause != endReturned && !wasQueued {
-			lease.recordLostCalls()
-		}
-		l.makeBatchReady(batch)
-	}
+
+	l.resolveEndedAttempt(lease, cause, reason, wasQueued)
 	l.requeueJob(job)
 	l.notifyJobChanged(job.ID)
 }
 
-// endMatchingLeases calls the function end for each of a worker's leases that the function match selects. It ends the queued
-// leases first, because ending a running lease would give its slot to a queued lease.
+// resolveEndedAttempt decides what follows from the end of a lease: its batch may run again, fail, or be left to
+// endLease's caller. If wasQueued is true, the attempt had not started.
+func (l *Ledger) resolveEndedAttempt(lease *lease, cause leaseEndCause, reason string, wasQueued bool) {
+	batch := lease.batch
+	job := batch.stage.job
+	failureClass := leaseEndPolicies[cause].failureClass
+	slotTime := lease.slotTime(l.now.Sub(lease.grantedAt))
+
+	switch {
+	case lease.isExecutor():
+		l.removeExecutor(lease, cause)
+	case cause == endReported:
+		// The caller handles the outcome.
+
+	// The range is no longer needed, so only the wasted time remains to be counted.
+	case cause == endSuperseded && wasQueued:
+		// No time was spent.
+	case cause == endSuperseded && lease.isDuplicate:
+		job.unloggedSlotTime.Speculated += slotTime
+	case cause == endSuperseded:
+		job.unloggedSlotTime.Discarded += slotTime
+
+	case lease.isDuplicate:
+		// The speculative attempts are responsible for the range.
+
+	// A batch that must not run twice is leased again only if it certainly never started.
+	case batch.isAtMostOnce() && cause == endReturned:
+		l.logFact(&facts.RangeStarted{Range: batch.inputRange().Proto()}) // withdraws the logged start
+		l.makeBatchReady(batch)
+	case batch.isAtMostOnce() && cause == endCrashed:
+		l.interruptAtMostOnceBatch(batch, lease.worker.ID, formatCrash(lease.worker))
+	case batch.isAtMostOnce() && cause != endTimedOut:
+		l.interruptAtMostOnceBatch(batch, lease.worker.ID, cmp.Or(reason, "worker "+string(lease.worker.ID)+" was stopped or lost"))
+
+	// Any other batch runs again, unless the end of its attempt counts as a failure.
+	case wasQueued || cause == endReturned:
+		l.makeBatchReady(batch)
+	case cause == endCrashed:
+		lease.recordLostCalls()
+		l.isolateCrashedBatch(lease, slotTime)
+	case failureClass != model.ClassUnspecified:
+		l.handleFailedAttempt(lease, attemptError{class: failureClass, reason: reason}, slotTime)
+	default:
+		lease.recordLostCalls()
+		l.makeBatchReady(batch)
+	}
+}
+
+// endMatchingLeases calls end for each of a worker's leases that match selects. It ends the queued leases first,
+// because ending a running lease would give its slot to a queued lease.
 func (l *Ledger) endMatchingLeases(worker *workers.Worker, match func(*lease) bool, end func(*lease)) {
 	for _, queued := range []bool{true, false} {
 		for _, lease := range slices.Clone(l.loadsByWorker[worker].leases) {
-			// Check that the lease is still active, because ending an earlier lease may have ended this lease's
-			// job.
-			if lease.isQueued() == queued && l.leasesByFence[lease.fence] == lease && match(lease) {
+			isActive := l.leasesByFence[lease.fence] == lease // ending an earlier lease may have ended this one's job
+			if isActive && lease.isQueued() == queued && match(lease) {
 				end(lease)
 			}
 		}
@@ -129,7 +158,7 @@ func (l *Ledger) endMatchingLeases(worker *workers.Worker, match func(*lease) bo
 
 func (l *Ledger) emitRevoke(lease *lease, reason string) {
 	if lease.worker.IsAttached {
-		l.emit(Revoke{lease.worker.ID, lease.worker.Session, lease.fence, false, reason})
+		l.emit(Revoke{Worker: lease.worker.ID, Session: lease.worker.Session, Fence: lease.fence, Reason: reason})
 	}
 }
 
@@ -147,15 +176,23 @@ func (l *Ledger) cancelRange(stage *stage, from, to model.Position, reason strin
 			l.endLease(lease, endSuperseded, reason)
 		}
 	}
-	for i := stage.batches.FirstEndingAfter(from); i < len(stage.batches.List) && stage.batches.List[i].From < to; i = stage.batches.FirstEndingAfter(from) {
-		batch := stage.batches.List[i].Value
+
+	// Dropping a batch removes it from the list, so search again each time.
+	for {
+		next := stage.batches.FirstEndingAfter(from)
+		if next >= len(stage.batches.List) || stage.batches.List[next].From >= to {
+			return
+		}
+
+		batch := stage.batches.List[next].Value
 		if batch.phase == batchLeased {
 			l.endLease(batch.lease, endSuperseded, reason)
 		}
 		batch.setPhase(batchDropped)
 		if stage.role == roleMerge {
-			continue
+			continue // a merge's positions are already done
 		}
+
 		stage.freePositions.Add(batch.from, batch.to)
 		done := &stage.durable.DoneRanges
 		for i := done.FirstEndingAfter(batch.from); i < len(done.List) && done.List[i].From < batch.to; i++ {

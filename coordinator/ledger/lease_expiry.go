@@ -5,7 +5,12 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// leaseExpiresAt returns when a lease expires.
+// A lease expires if its worker sends no heartbeat for the lease duration. Since a heartbeat renews all of a worker's
+// leases at once, the ledger sets timers for workers rather than for leases. The same timer detects changes in the
+// worker's liveness, and removes a disconnected worker that has not come back in time.
+
+// leaseExpiresAt returns when a lease expires. If the leader was suspended, the time counts from its resumption,
+// because it couldn't receive heartbeats meanwhile.
 func (l *Ledger) leaseExpiresAt(lease *lease) model.Time {
 	return max(lease.grantedAt, lease.worker.LeasesRenewedAt, l.resumedAt).Add(l.cfg.Fleet.LeaseDuration)
 }
@@ -27,32 +32,38 @@ func (l *Ledger) scheduleWorkerCheck(worker *workers.Worker) {
 	if recheck := worker.NextLivenessCheckAt(); recheck > l.now {
 		next = min(next, recheck)
 	}
+
 	load := l.getOrCreateLoad(worker)
 	if len(load.leases) > 0 {
 		next = min(next, l.leaseExpiresAt(load.leases[0])) // the oldest lease expires first
 	}
-	// If that time has passed but the worker still has leases, the end of a lease triggers the next check.
-	if gone := l.absenceDeadline(worker); gone > l.now || worker.LeaseCount == 0 {
-		next = min(next, gone)
+
+	// If the deadline has passed but the worker still has leases, the end of a lease triggers the next check.
+	if deadline := l.absenceDeadline(worker); deadline > l.now || worker.LeaseCount == 0 {
+		next = min(next, deadline)
 	}
+
 	if next < load.nextCheckAt {
 		load.nextCheckAt = next
 		l.setTimer(next, func() { l.handleWorkerTimer(worker) })
 	}
 }
 
-// handleWorkerTimer runs when a worker's timer fires. It expires overdue leases, and handles a worker that has been absent
-// for too long.
+// handleWorkerTimer runs when a worker's timer fires. It expires overdue leases, and handles a worker that has been
+// absent for too long.
 func (l *Ledger) handleWorkerTimer(worker *workers.Worker) {
 	load := l.loadsByWorker[worker]
 	if load == nil {
 		return
 	}
 	load.nextCheckAt = model.Never
-	l.endMatchingLeases(worker, func(lease *lease) bool { return l.leaseExpiresAt(lease) <= l.now }, func(lease *lease) {
+
+	hasExpired := func(lease *lease) bool { return l.leaseExpiresAt(lease) <= l.now }
+	l.endMatchingLeases(worker, hasExpired, func(lease *lease) {
 		l.endLease(lease, endExpired, "the lease has run out")
 		l.notifyWorkerChanged(worker)
 	})
+
 	if worker.NextLivenessCheckAt() <= l.now {
 		l.handleLivenessChange(worker)
 	}

@@ -15,7 +15,11 @@ import (
 
 // A free slot goes to the jobs with the highest priority. Within a priority, it goes to the user who runs the
 // fewest slots. Among that user's jobs, it goes to the job that has had the least work so far, relative to its
-// weight.
+// weight. That ratio is the job's virtual time, as in weighted fair queueing.
+//
+// A job is queued while it has a batch to lease. To avoid scanning all jobs for every free slot, they are kept in a
+// hierarchy: a user has one fairShare for each priority, and a share has one jobQueue for each group of workers that
+// its jobs require. queuedJobsForWorker merges the queues of the groups that a worker belongs to.
 
 // user is the owner of one or more live jobs.
 type user struct {
@@ -25,7 +29,7 @@ type user struct {
 	leasedSlots      int         // the slots of all the user's leases
 	runningSlots     int         // the slots of the user's leases, not counting queued leases
 	liveJobCount     int
-	sharesByPriority map[int32]*fairShare // by priority
+	sharesByPriority map[int32]*fairShare
 
 	averageSlots     float64 // the moving average of the running slots
 	averageUpdatedAt model.Time
@@ -51,23 +55,25 @@ type jobQueue struct {
 	group     *workerGroup
 }
 
-// getOrCreateShare returns the share to which a new job belongs. It creates the share and the user's entry if necessary.
+// getOrCreateShare returns the share to which a new job belongs. It creates the share and the user's entry if
+// necessary.
 func (l *Ledger) getOrCreateShare(job *job) *fairShare {
 	name := job.Settings.User
-	priority := job.Settings.Priority
-	u := l.usersByName[name]
-	if u == nil {
+	owner := l.usersByName[name]
+	if owner == nil {
 		quota, hasOwnQuota := l.cfg.SlotQuotasByUser[name]
 		if !hasOwnQuota {
 			quota = l.cfg.DefaultSlotQuota
 		}
-		u = &user{name: name, firstJobID: job.ID, slotQuota: quota, sharesByPriority: map[int32]*fairShare{}}
-		l.usersByName[name] = u
+		owner = &user{name: name, firstJobID: job.ID, slotQuota: quota, sharesByPriority: map[int32]*fairShare{}}
+		l.usersByName[name] = owner
 	}
-	if u.sharesByPriority[priority] == nil {
-		u.sharesByPriority[priority] = &fairShare{user: u, priority: priority}
+
+	priority := job.Settings.Priority
+	if owner.sharesByPriority[priority] == nil {
+		owner.sharesByPriority[priority] = &fairShare{user: owner, priority: priority}
 	}
-	return u.sharesByPriority[priority]
+	return owner.sharesByPriority[priority]
 }
 
 // slotAverageWindow is the time constant for the moving average of a user's running slots.
@@ -76,7 +82,8 @@ const slotAverageWindow = 10 * time.Second
 // averageSlotsAt is the user's recent average of running slots.
 func (u *user) averageSlotsAt(now model.Time) float64 {
 	running := float64(u.runningSlots)
-	return running + (u.averageSlots-running)*math.Exp(-float64(now.Sub(u.averageUpdatedAt))/float64(slotAverageWindow))
+	decay := math.Exp(-float64(now.Sub(u.averageUpdatedAt)) / float64(slotAverageWindow))
+	return running + (u.averageSlots-running)*decay
 }
 
 // addRunningSlots raises or lowers the user's count of running slots.
@@ -96,29 +103,39 @@ func (l *Ledger) isServedBefore(a, b *job) bool {
 	case a.user.runningSlots != b.user.runningSlots:
 		return a.user.runningSlots < b.user.runningSlots
 	}
-	return cmp.Or(cmp.Compare(a.user.averageSlotsAt(l.now), b.user.averageSlotsAt(l.now)), cmp.Compare(a.user.firstJobID, b.user.firstJobID)) < 0
+	// Between users with equally many slots, prefer the one who has recently had fewer.
+	byRecentUse := cmp.Compare(a.user.averageSlotsAt(l.now), b.user.averageSlotsAt(l.now))
+	return cmp.Or(byRecentUse, cmp.Compare(a.user.firstJobID, b.user.firstJobID)) < 0
 }
 
-// queuedJobsForWorker yields the queued jobs that a worker can serve, in the order defined by isServedBefore. The caller must stop
-// iterating after it grants a lease.
+// queuedJobsForWorker yields the queued jobs that a worker can serve, in the order defined by isServedBefore. The
+// caller must stop iterating after it grants a lease.
 func (l *Ledger) queuedJobsForWorker(worker *workers.Worker) iter.Seq[*job] {
 	return func(yield func(*job) bool) {
-		next := &l.jobOrderScratchHeap
+		// Merge the queues without modifying them. Each queue is a binary heap, so the next job is always the root of a
+		// queue or a child of a job that has been yielded. The frontier contains exactly those jobs.
+		frontier := &l.jobOrderScratchHeap
 		for _, group := range l.loadsByWorker[worker].groups {
-			for _, q := range group.jobQueues {
-				if !q.fairShare.user.isAtQuota() {
-					heap.Push(next, q.items[0])
+			for _, queue := range group.jobQueues {
+				if !queue.fairShare.user.isAtQuota() {
+					heap.Push(frontier, queue.items[0])
 				}
 			}
 		}
-		for next.Len() > 0 && yield(next.items[0]) {
-			job := heap.Pop(next).(*job)
-			for child := 2*job.queueIndex + 1; child <= 2*job.queueIndex+2 && child < job.queue.Len(); child++ {
-				heap.Push(next, job.queue.items[child])
+
+		for frontier.Len() > 0 {
+			if !yield(frontier.items[0]) {
+				break
+			}
+			job := heap.Pop(frontier).(*job)
+			left, right := 2*job.queueIndex+1, 2*job.queueIndex+2
+			for child := left; child <= right && child < job.queue.Len(); child++ {
+				heap.Push(frontier, job.queue.items[child])
 			}
 		}
-		clear(next.items)
-		next.items = next.items[:0]
+
+		clear(frontier.items)
+		frontier.items = frontier.items[:0]
 	}
 }
 
@@ -135,12 +152,14 @@ func (l *Ledger) hasSchedulableJobs() bool {
 // hasJobsForCPUWorkers is like hasSchedulableJobs, for a free slot on a worker without GPUs.
 func (l *Ledger) hasJobsForCPUWorkers() bool {
 	suitsCPUWorker := func(q *jobQueue) bool { return q.group.hadCPUMember }
-	return slices.ContainsFunc(l.waitingShares, func(s *fairShare) bool { return !s.user.isAtQuota() && slices.ContainsFunc(s.queues, suitsCPUWorker) })
+	return slices.ContainsFunc(l.waitingShares, func(s *fairShare) bool {
+		return !s.user.isAtQuota() && slices.ContainsFunc(s.queues, suitsCPUWorker)
+	})
 }
 
-// virtualTimeOnEnqueue returns the virtual time that a job gets when it joins a queue. Normally this is the virtual time of
-// the job that was served last. If a queued job with the same labels has a lower virtual time, that lower time is
-// used.
+// virtualTimeOnEnqueue returns the minimum virtual time of a job that joins a queue, so that a new or long idle job
+// can't monopolize the slots while it catches up. Normally this is the virtual time of the job that was served last. If
+// a queued job with the same labels has a lower virtual time, that lower time is used.
 func (s *fairShare) virtualTimeOnEnqueue(g *workerGroup) float64 {
 	virtualTime := s.lastServedVirtualTime
 	for _, q := range s.queues {
@@ -151,6 +170,7 @@ func (s *fairShare) virtualTimeOnEnqueue(g *workerGroup) float64 {
 	return virtualTime
 }
 
+// enqueueJob adds a job to its share's queue for a group of workers, and creates that queue if necessary.
 func (l *Ledger) enqueueJob(queued *job, group *workerGroup) {
 	share := queued.fairShare
 	if len(share.queues) == 0 {
@@ -159,15 +179,19 @@ func (l *Ledger) enqueueJob(queued *job, group *workerGroup) {
 	if !share.hasSuitableWorker() {
 		l.resetPreemptionWait(share)
 	}
+
 	queued.virtualTime = max(queued.virtualTime, share.virtualTimeOnEnqueue(group))
 	queued.waitingSince = l.now
+
 	if i := slices.IndexFunc(share.queues, func(q *jobQueue) bool { return q.group == group }); i >= 0 {
 		queued.queue = share.queues[i]
 	} else {
-		queued.queue = &jobQueue{sliceHeap[*job]{less: l.jobOrderScratchHeap.less, onMove: func(job *job, i int) { job.queueIndex = i }}, share, group}
+		jobs := sliceHeap[*job]{less: l.jobOrderScratchHeap.less, onMove: func(job *job, i int) { job.queueIndex = i }}
+		queued.queue = &jobQueue{sliceHeap: jobs, fairShare: share, group: group}
 		share.queues = append(share.queues, queued.queue)
 		group.jobQueues = append(group.jobQueues, queued.queue)
 	}
+
 	queued.queueIndex = queued.queue.Len()
 	heap.Push(queued.queue, queued)
 	l.needsFleetPass = true
@@ -181,22 +205,23 @@ func (l *Ledger) resetPreemptionWait(s *fairShare) {
 	s.awaitsPreemptedSlot = false
 }
 
+// dequeueJob removes a job from its queue, and discards the queue if it is then empty.
 func (l *Ledger) dequeueJob(job *job) {
-	s := job.fairShare
-	q := job.queue
-	heap.Remove(q, job.queueIndex)
+	share := job.fairShare
+	queue := job.queue
+	heap.Remove(queue, job.queueIndex)
 	job.queue = nil
-	if q.Len() == 0 {
-		s.queues = removeElement(s.queues, q)
-		q.group.jobQueues = removeElement(q.group.jobQueues, q)
+	if queue.Len() == 0 {
+		share.queues = removeElement(share.queues, queue)
+		queue.group.jobQueues = removeElement(queue.group.jobQueues, queue)
 	}
-	if len(s.queues) == 0 {
-		l.waitingShares = removeElement(l.waitingShares, s)
+	if len(share.queues) == 0 {
+		l.waitingShares = removeElement(l.waitingShares, share)
 	}
 }
 
-// chargeVirtualTime adds work, in nanoseconds, to a job's virtual time. The cost may be negative. A stream is not charged.
-// Its virtual time follows the share's clock instead, which keeps the stream near the front of its queue. See
+// chargeVirtualTime adds work, in nanoseconds, to a job's virtual time. The cost may be negative. A stream is not
+// charged. Its virtual time follows the share's clock instead, which keeps the stream near the front of its queue. See
 // jobsInFairShareOrder.
 func (j *job) chargeVirtualTime(costNanos int64) {
 	if j.oldestStage().role == roleStream {

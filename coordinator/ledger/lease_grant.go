@@ -7,57 +7,88 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// grantLeases grants leases at the end of a step. It serves the workers that the step's event has affected (see wake).
-// If new work has appeared, it also offers that work to all other workers, starting with the idle workers.
+// This file decides which batch each worker runs next. Scheduling starts from the worker rather than from the batch,
+// because a new batch is sized for the speed of the worker that will run it. Every Step goes through this sequence:
+//
+//  1. grantLeases visits the workers that can accept a lease.
+//  2. tryGrantLease offers such a worker to the jobs in fair-share order, until one has a batch for it.
+//  3. offerToStage prefers an existing batch, such as a retry, and otherwise cuts a new one.
+//  4. grantBatch (lease_issue.go) creates the lease and emits the Grant order.
+//
+// Most events affect only one worker, so a step normally visits just the workers that were passed to wakeWorker. It
+// makes a fleet pass, which visits all available workers, only if a batch may have become available to any of them.
+//
+// Workers use credit-based flow control: each announces how many more leases it will accept. A busy worker may still
+// have credit, so that a short batch is already queued there when a slot becomes free. Workers with GPUs are offered
+// new work after those without, so that their slots stay free for the batches that need a GPU.
+
+// grantLeases grants as many leases as possible at the end of a step.
 func (l *Ledger) grantLeases() {
 	l.fillWokenWorkers()
-	for again := true; again; again = l.needsFleetPass {
+
+	for {
 		for l.needsFleetPass {
 			l.needsFleetPass = false
 			l.grantOneLeasePerWorker()
 			l.fillWokenWorkers()
 		}
-		// Slot sharers can bring a job to its concurrency limit. The job then frees its reserved worker for other
-		// work, so the loop may repeat.
+
+		// Leases that share a slot can bring a job to its concurrency limit. The job then frees the worker that it
+		// has reserved, which calls for another pass.
 		l.grantSlotSharers()
+		if !l.needsFleetPass {
+			break
+		}
 	}
+
 	clear(l.wokenWorkers)
 	l.wokenWorkers = l.wokenWorkers[:0]
 }
 
-// fillWokenWorkers grants leases to the workers that this step has woken. If there is new work, it is offered to free
-// slots before any of it is queued at a busy worker.
+// fillWokenWorkers grants as many leases as possible to the workers that this step has woken.
 func (l *Ledger) fillWokenWorkers() {
 	for _, worker := range l.wokenWorkers {
+		// Offer new work to the workers without GPUs first, unless a stream's driver is about to reclaim its slot here.
 		isGPUWorker := worker.GPUs > 0 && worker.IsReady()
-		// A stream's driver keeps its slot, even on a worker with GPUs.
 		if l.needsFleetPass && isGPUWorker && len(l.loadsByWorker[worker].driverReservations) == 0 {
 			l.fillCPUWorkers()
 		}
-		for (worker.Availability() != workers.QueueOnly || !l.needsFleetPass) && l.tryGrantLease(worker) {
+		for !l.mustAwaitFleetPass(worker) {
+			if granted := l.tryGrantLease(worker); !granted {
+				break
+			}
 		}
 	}
 }
 
-// fillCPUWorkers grants leases to the free slots of workers without GPUs, until these take no more. It runs before new
-// work is offered to a worker with GPUs. Older work needs no such search, because every free slot has refused it.
+// mustAwaitFleetPass reports whether the worker could only queue new work that a free slot elsewhere might run now.
+func (l *Ledger) mustAwaitFleetPass(worker *workers.Worker) bool {
+	return worker.Availability() == workers.QueueOnly && l.needsFleetPass
+}
+
+// fillCPUWorkers grants as many leases as possible to the free slots of workers without GPUs. Only new work calls for
+// this search, because every free slot has already been offered the older work.
 func (l *Ledger) fillCPUWorkers() {
-	for again := true; again; {
-		again = false
+	for {
+		grantedAny := false
 		for worker := range l.fleet.WithAvailability(workers.Idle, workers.HasFreeSlot) {
 			if !l.hasJobsForCPUWorkers() {
 				return
 			}
 			if granted := l.tryGrantLease(worker); granted {
 				l.fleet.MoveToBack(worker)
-				again = true
+				grantedAny = true
 			}
+		}
+		if !grantedAny {
+			return
 		}
 	}
 }
 
-// grantOneLeasePerWorker offers one lease to each worker that wants work. If any worker takes a lease, it schedules another
-// round. If a worker with GPUs has a free slot, it first fills the workers without GPUs.
+// grantOneLeasePerWorker makes one round-robin pass over the fleet, beginning with the idle workers, and requests
+// another pass if it grants anything. Granting one lease at a time spreads a small job over the fleet instead of
+// filling the first worker.
 func (l *Ledger) grantOneLeasePerWorker() {
 	first := workers.Idle
 	if l.fleet.HasFreeGPUWorker() {
@@ -67,119 +98,173 @@ func (l *Ledger) grantOneLeasePerWorker() {
 	if !l.hasSchedulableJobs() {
 		return
 	}
+
 	for availability := first; availability < workers.NumAvailabilities; availability++ {
 		for worker := range l.fleet.WithAvailability(availability) {
-			if granted := l.tryGrantLease(worker); granted {
-				l.fleet.MoveToBack(worker)
-				l.needsFleetPass = true
-				if !l.hasSchedulableJobs() {
-					return
+			if granted := l.tryGrantLease(worker); !granted {
+				if availability == workers.QueueOnly {
+					return // skip the remaining busy workers; each is woken when one of its leases ends
 				}
-			} else if availability == workers.QueueOnly {
-				// Skip the remaining busy workers. Each asks for work when one of its leases ends.
+				continue
+			}
+
+			l.fleet.MoveToBack(worker)
+			l.needsFleetPass = true
+			if !l.hasSchedulableJobs() {
 				return
 			}
 		}
 	}
 }
 
-// tryGrantLease grants a worker its next lease, and reports whether it did. If the worker is busy and the next batch is too
-// long to be queued there, the worker gets no lease at all. If it got a shorter batch instead, short batches would
-// take every slot that becomes free, and the long batch would starve.
+// tryGrantLease grants at most one lease to the worker, and reports whether it did.
 func (l *Ledger) tryGrantLease(worker *workers.Worker) bool {
-	load := l.loadsByWorker[worker]
-	if load != nil && load.reservation != nil {
+	if load := l.loadsByWorker[worker]; load != nil && load.reservation != nil {
 		l.updateReservationStall(load.reservation)
 		l.dropStaleReservation(load.reservation)
 	}
 	if worker.Availability() == workers.Unavailable {
 		return false
 	}
-	if hasDriver := l.tryGrantReservedDriver(worker); hasDriver {
+
+	if granted := l.tryGrantReservedDriver(worker); granted {
 		return true
 	}
-	// wholeWorkerBatch is a batch that needs the whole worker. Other batches of the same priority go first.
-	var wholeWorkerBatch *batch
-	// passedOverUser is the first user with a running job that lacks room here. That job isn't starving, so it reserves
-	// nothing, but other users must not reserve the worker ahead of their turn either.
-	var passedOverUser *user
+
+	batch, result := l.offerInFairShareOrder(worker)
+	if result != offerAccepted {
+		return false
+	}
+	l.grantBatch(batch, worker)
+	return true
+}
+
+// offerResult is the response of a job or stage that has been offered a worker.
+type offerResult uint8
+
+const (
+	offerDeclined      offerResult = iota // it has no batch for the worker
+	offerAccepted                         // the accompanying batch, which is otherwise nil, can be leased to the worker
+	offerNeedsFreeSlot                    // it has a batch, which can't be queued at the busy worker
+)
+
+// offerInFairShareOrder offers the worker to one job after another, and returns the batch to lease. A job whose next
+// batch needs more capacity than is free may reserve the worker, so that smaller batches don't starve it.
+func (l *Ledger) offerInFairShareOrder(worker *workers.Worker) (*batch, offerResult) {
+	var fallback *batch      // the first batch that yielded; it runs if no other batch of its priority does
+	var passedOverUser *user // the first user with a running job whose next batch doesn't fit here
+
 	for job := range l.jobsInFairShareOrder(worker) {
-		if wholeWorkerBatch != nil && job.Settings.Priority < wholeWorkerBatch.stage.job.Settings.Priority {
+		if fallback != nil && job.Settings.Priority < fallback.stage.job.Settings.Priority {
 			break
 		}
-		switch batch, busy := l.offerToJob(job, worker); {
-		case batch != nil && batch.needsWholeWorker() && l.now < load.wholeWorkerCooldownEndsAt:
-			wholeWorkerBatch = cmp.Or(wholeWorkerBatch, batch)
-		case batch != nil:
-			l.grantBatch(batch, worker)
-			return true
-		case busy:
-			return false
-		case passedOverUser == nil || passedOverUser == job.user:
+
+		switch batch, result := l.offerToJob(job, worker); result {
+		case offerAccepted:
+			if !l.mustYieldWorker(batch, worker) {
+				return batch, offerAccepted
+			}
+			fallback = cmp.Or(fallback, batch)
+
+		case offerNeedsFreeSlot:
+			// Skipping ahead would let short batches take every slot that becomes free, and starve this one.
+			return nil, offerNeedsFreeSlot
+
+		case offerDeclined:
+			if passedOverUser != nil && passedOverUser != job.user {
+				continue // other users must not reserve the worker ahead of their turn
+			}
 			largeBatch := l.nextBatchToReserveFor(job.firstSchedulableStage(), worker)
 			if largeBatch == nil {
 				continue
 			}
 			if job.leaseCount > 0 {
-				passedOverUser = job.user
+				passedOverUser = job.user // a running job isn't starving, so it reserves nothing
 			} else {
 				l.tryReserveWorker(largeBatch, worker)
 			}
 		}
 	}
-	if wholeWorkerBatch != nil {
-		l.grantBatch(wholeWorkerBatch, worker)
+
+	if fallback == nil {
+		return nil, offerDeclined
 	}
-	return wholeWorkerBatch != nil
+	return fallback, offerAccepted
 }
 
-// maxHostSkips limits the ready batches that a worker passes over because they wait for other hosts. Otherwise each step
-// would offer each of them to each idle worker.
+// mustYieldWorker reports whether the batch must let others of its priority go first. Otherwise a whole-worker batch
+// that has just been preempted would take the worker back at once.
+func (l *Ledger) mustYieldWorker(batch *batch, worker *workers.Worker) bool {
+	return batch.needsWholeWorker() && l.now < l.loadsByWorker[worker].wholeWorkerCooldownEndsAt
+}
+
+// maxHostSkips limits how many ready batches offerToStage skips because they are waiting for a different host. Without
+// a limit, every step would check every such batch against every idle worker.
 const maxHostSkips = 16
 
-// offerToStage returns the stage's first batch that can run on a worker. It prefers a ready batch to cutting a new
-// batch. If the batch could run but the worker has no free slot, choose returns nil, and the result busy is true.
-func (l *Ledger) offerToStage(stage *stage, worker *workers.Worker) (batch *batch, needsFreeSlot bool) {
+// offerToStage offers the worker to a stage. If the stage accepts, it may have cut a new batch for the worker.
+func (l *Ledger) offerToStage(stage *stage, worker *workers.Worker) (*batch, offerResult) {
+	// A stream that lacks an executor has no other use for the worker.
 	if l.needsExecutor(stage) {
-		batch = stage.newExecutorBatch()
-		if reason := l.checkPlacement(batch, worker).Kind; reason != placement.OK {
-			return nil, reason == placement.NoFreeSlot
+		executor := stage.newExecutorBatch()
+		if result := l.evaluateOffer(executor, worker); result != offerAccepted {
+			return nil, result
 		}
-		return batch, false
+		return executor, offerAccepted
 	}
-	if stage.breaker.nextTrialAt > 0 {
-		return l.pickBreakerTrialBatch(stage, worker), false
+
+	// While the circuit breaker is open, only trial batches may run.
+	if isBreakerOpen := stage.breaker.nextTrialAt > 0; isBreakerOpen {
+		if trial := l.pickBreakerTrialBatch(stage, worker); trial != nil {
+			return trial, offerAccepted
+		}
+		return nil, offerDeclined
 	}
+
 	hostSkips := 0
 	for _, ready := range stage.readyBatches {
 		if hostSkips == maxHostSkips {
 			break
-		} else if !l.inLeasableRange(ready) {
+		}
+		if !l.inLeasableRange(ready) {
 			continue
 		}
 		switch l.checkPlacement(ready, worker).Kind {
 		case placement.OK:
-			return ready, false
+			return ready, offerAccepted
 		case placement.NoFreeSlot:
-			return nil, true
+			return nil, offerNeedsFreeSlot
 		case placement.NeedsIdleWorker:
-			l.tryReserveWorker(ready, worker)
+			l.tryReserveWorker(ready, worker) // so that the batches behind this one don't keep the worker occupied
 		case placement.HostAvoided, placement.HostExcluded:
 			hostSkips++
 		}
 	}
+
 	return l.cutNewBatch(stage, worker)
 }
 
-// cutNewBatch is like choose, but cuts a new batch from the stage's free positions.
-func (l *Ledger) cutNewBatch(stage *stage, worker *workers.Worker) (batch *batch, needsFreeSlot bool) {
+// cutNewBatch adds a batch from the first free range of the stage's input, if the worker can take it.
+func (l *Ledger) cutNewBatch(stage *stage, worker *workers.Worker) (*batch, offerResult) {
 	from, to, ok := l.firstFreeRange(stage)
 	if !ok {
-		return nil, false
+		return nil, offerDeclined
 	}
 	candidate := l.batchSizedForWorker(stage, worker, from, to)
-	if reason := l.checkPlacement(&candidate, worker).Kind; reason != placement.OK {
-		return nil, reason == placement.NoFreeSlot
+	if result := l.evaluateOffer(&candidate, worker); result != offerAccepted {
+		return nil, result
 	}
-	return l.addBatch(stage, candidate.from, candidate.to), false
+	return l.addBatch(stage, candidate.from, candidate.to), offerAccepted
+}
+
+// evaluateOffer returns the response of a stage whose only candidate for the worker is the given batch.
+func (l *Ledger) evaluateOffer(batch *batch, worker *workers.Worker) offerResult {
+	switch l.checkPlacement(batch, worker).Kind {
+	case placement.OK:
+		return offerAccepted
+	case placement.NoFreeSlot:
+		return offerNeedsFreeSlot
+	default:
+		return offerDeclined
+	}
 }

@@ -8,84 +8,116 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
+// This file turns a chosen batch and worker (see lease_grant.go) into a lease: it decides how many slots the lease
+// receives, registers the lease, and emits the Grant order.
+//
+// Ordinary grants are not logged, because each would have to wait for a write. The log instead records a high-water
+// mark for each stage, beyond which a new leader can be sure that nothing has been leased. A grant waits for the log
+// only if it passes the durable mark, or if a new leader must know about it for another reason, such as a commit.
+
 // grantBatch leases a batch to a worker that has credit.
 func (l *Ledger) grantBatch(batch *batch, worker *workers.Worker) {
-	stage := batch.stage
-	slots := batch.stage.slotsForNextLease(worker)
-	if batch.needsWholeWorker() || l.getsAllFreeSlots(batch) {
-		slots = worker.FreeSlots()
-		if u := stage.job.user; u.slotQuota > 0 && !batch.needsWholeWorker() {
-			slots = min(slots, u.slotQuota-u.leasedSlots)
-		}
-		slots = max(slots, 1)
-	}
+	slots := l.slotsToGrant(batch, worker)
 	worker.LeaseCredit--
-	l.recordAvailableParallelism(stage)
+	l.recordAvailableParallelism(batch.stage)
 	l.issueLease(batch, worker, slots)
 }
 
-// getsAllFreeSlots reports whether a batch that can use several slots gets all free slots of its worker. A batch
-// with many slots is the first to be preempted. So a batch gets only one slot if it was preempted before. The same
-// applies if the batch can't be rerun and other users may need the slots.
+// slotsToGrant returns how many of the worker's slots the batch should receive.
+func (l *Ledger) slotsToGrant(batch *batch, worker *workers.Worker) int {
+	if batch.needsWholeWorker() {
+		return max(worker.FreeSlots(), 1)
+	}
+	if !l.getsAllFreeSlots(batch) {
+		return batch.stage.slotsForNextLease(worker)
+	}
+	slots := worker.FreeSlots()
+	if user := batch.stage.job.user; user.slotQuota > 0 {
+		slots = min(slots, user.slotQuota-user.leasedSlots)
+	}
+	return max(slots, 1)
+}
+
+// getsAllFreeSlots reports whether a batch should receive all of its worker's free slots. Batches with many slots are
+// preempted first, so this is ruled out for a batch that has already been preempted. It is also ruled out for a batch
+// that must not run twice, except in a local run, where no other user can preempt it.
 func (l *Ledger) getsAllFreeSlots(batch *batch) bool {
 	mayRiskPreemption := !batch.isAtMostOnce() || l.cfg.InProcessWorker
 	return l.canUseMultipleSlots(batch) && batch.slotPolicy == slotPolicyDefault && mayRiskPreemption
 }
 
-// canUseMultipleSlots reports whether a batch should use several slots, because it covers its whole stage and is large enough.
+// canUseMultipleSlots reports whether a batch would benefit from more than one slot. This applies to a large batch that
+// covers its entire stage, since the stage has no other batches to occupy the remaining slots.
 func (l *Ledger) canUseMultipleSlots(batch *batch) bool {
-	// Such a batch makes one call at a time, so it can't use more slots.
+	// These batches make one call to user code at a time, so additional slots would be idle.
 	if batch.stage.batchesCanEndEarly() {
 		return false
 	}
 	return batch.coversStage() && (batch.stage.isPartitioned() || l.inputBytes(batch) >= l.cfg.LargeStageBytes)
 }
 
-// issueLease leases a batch with the given number of slots. The number is 0 for a slot sharer, which shares another
-// lease's slot. All new leases are created here. Leases that a worker already has are taken over by adopt.
+// issueLease creates a lease and emits its Grant order. For a lease that runs in another lease's slot, slots is 0.
+// Every new lease is created here, whereas tryAdoptLease takes over the leases that a worker already holds.
 func (l *Ledger) issueLease(batch *batch, worker *workers.Worker, slots int) {
-	l.lastLeaseNumber++
 	stage := batch.stage
+	job := stage.job
+
+	// While the circuit breaker is open, this lease is its trial. Set a timer in case the trial makes no progress.
 	if stage.breaker.nextTrialAt > 0 {
 		stage.breaker.trialStartedAt = l.now
 		stage.breaker.trialRootBatch = batch.rootBatchNumber()
-		l.setJobTimer(stage.job, l.now.Add(l.cfg.NoProgressTimeout), l.recheckJob)
+		l.setJobTimer(job, l.now.Add(l.cfg.NoProgressTimeout), l.recheckJob)
 	}
-	if job := stage.job; job.Settings.ReplacedJob != 0 && job.LatestCheckpoint() == nil {
-		// The lease depends on the plan or the latest checkpoint of the replaced job, so include all facts so far
-		// in its required facts.
+
+	// Until a job has a checkpoint of its own, it depends on the plan and the checkpoint of the job that it replaces.
+	if job.Settings.ReplacedJob != 0 && job.LatestCheckpoint() == nil {
 		stage.requiredFacts = l.state.FactCount
 	}
+	l.lastLeaseNumber++
+	fence := model.Fence{LogID: l.logID, Term: l.term, LeaseNumber: l.lastLeaseNumber, RequiredFacts: stage.requiredFacts}
+
 	gpus := l.chooseGPUs(stage, worker)
-	lease := l.registerLease(batch, worker, model.Fence{LogID: l.logID, Term: l.term, LeaseNumber: l.lastLeaseNumber, RequiredFacts: stage.requiredFacts}, slots)
+	lease := l.registerLease(batch, worker, fence, slots)
 	lease.gpus = gpus
 	lease.shufflePartner = l.chooseShufflePartner(stage, worker)
 	l.reuseIdleProcess(lease)
-	// An item's failed invocation is never skipped anyway.
+
+	// A worker must not skip a failed invocation that another host will retry. It never skips that of a single item.
 	invocations := stage.plan.GetInvocations()
-	batch.retriesOnOtherHost = invocations != nil && !invocations.OfItems && l.canRetryOnOtherHost(batch, worker)
+	workerMightSkip := invocations != nil && !invocations.OfItems
+	batch.retriesOnOtherHost = workerMightSkip && l.canRetryOnOtherHost(batch, worker)
 	if !model.IsBadRecordSearch(batch.kind) {
 		stage.hostBlame.RecordLease(l.now, worker.Host)
 	}
-	grant := Grant{Worker: worker.ID, Session: worker.Session, Lease: l.buildLeaseMessage(lease)}
-	// A commit changes the output and can't be undone, so its grant must wait for the log.
-	if stage.commitsOutput() {
-		grant.AfterDurableFacts = stage.requiredFacts
+
+	msg := l.buildLeaseMessage(lease)
+	requiredFacts := l.logGrantPrerequisites(lease)
+	l.emit(Grant{Worker: worker.ID, Session: worker.Session, Lease: msg, AfterDurableFacts: requiredFacts})
+}
+
+// logGrantPrerequisites logs what a new leader would have to know about the lease. It returns how many facts must
+// be durable before the grant is sent. For most grants, they already are.
+func (l *Ledger) logGrantPrerequisites(lease *lease) (requiredFacts uint64) {
+	batch := lease.batch
+	stage := batch.stage
+
+	if stage.commitsOutput() { // a commit can't be undone
+		requiredFacts = stage.requiredFacts
 	}
 	if batch.isAtMostOnce() {
 		l.logAtMostOnceStart(lease)
-		grant.AfterDurableFacts = l.state.FactCount
+		requiredFacts = l.state.FactCount
 	}
 	if batch.kind == model.KindProcess {
 		l.raiseLeaseHighWater(batch)
-		grant.AfterDurableFacts = max(grant.AfterDurableFacts, stage.factsRequiredToLease(batch.to), batch.factsRequiredToRetry)
+		requiredFacts = max(requiredFacts, stage.factsRequiredToLease(batch.to), batch.factsRequiredToRetry)
 	}
-	l.emit(grant)
+	return requiredFacts
 }
 
-// raiseLeaseHighWater logs a HandedOut fact, which raises the position up to which the stage may be leased. The position rises
-// in fixed steps. The fact is logged when the leases come within half a step of the current limit. So the fact is
-// usually durable before a grant needs it.
+// raiseLeaseHighWater keeps the stage's high-water mark ahead of the batch. The mark is raised as soon as a lease comes
+// within half a step of it, so the new mark is usually durable before any grant needs it. For example, with a mark of
+// 1,000 and a step of 200, a batch that ends at 950 raises the mark to 1,200.
 func (l *Ledger) raiseLeaseHighWater(batch *batch) {
 	stage := batch.stage
 	highWater := stage.durable.LeaseHighWater
@@ -93,22 +125,23 @@ func (l *Ledger) raiseLeaseHighWater(batch *batch) {
 	if batch.to+step/2 <= highWater || highWater >= stage.durable.PositionCount {
 		return
 	}
-	r := batch.inputRange()
-	r.To = min(max(batch.to, highWater)+step, stage.durable.PositionCount)
-	l.logFact(&facts.LeaseHighWaterSet{Range: r.Proto()})
-	stage.highWaterIncreases = append(stage.highWaterIncreases, highWaterIncrease{previousHighWater: highWater, factCount: l.state.FactCount})
+
+	leasable := batch.inputRange()
+	leasable.To = min(max(batch.to, highWater)+step, stage.durable.PositionCount)
+	l.logFact(&facts.LeaseHighWaterSet{Range: leasable.Proto()})
+
+	increase := highWaterIncrease{previousHighWater: highWater, factCount: l.state.FactCount}
+	stage.highWaterIncreases = append(stage.highWaterIncreases, increase)
 }
 
-// highWaterIncrease remembers a HandedOut fact that this leader has logged. Such a fact raises the position up to which a
-// stage may be leased.
+// highWaterIncrease describes a LeaseHighWaterSet fact that this leader has logged.
 type highWaterIncrease struct {
-	previousHighWater model.Position // the limit before this fact; later positions need the fact
+	previousHighWater model.Position // the mark before this fact; later positions need the fact
 	factCount         uint64         // the number of facts up to and including this one
 }
 
-// factsRequiredToLease returns how many facts must be durable before a lease may extend to the given position. If the lease
-// were sent earlier, the next leader might not know that the position was handed out, and would grant the range
-// again.
+// factsRequiredToLease returns how many facts must be durable before a lease may extend to the given position. If the
+// lease were sent earlier and this leader crashed, the next leader would consider the range free and grant it again.
 func (s *stage) factsRequiredToLease(to model.Position) uint64 {
 	for _, increase := range slices.Backward(s.highWaterIncreases) {
 		if to > increase.previousHighWater {

@@ -10,10 +10,10 @@ import (
 
 // Workers report how long each attempt has waited for a network link. That time says nothing about the batch or
 // its worker, and a smaller batch or a second attempt would only send more bytes. So batch sizes, speculation and
-// rebalances are based on an attempt's own time: its total time minus the link time.
+// rebalances are based on an attempt's total time minus its link wait.
 
-// significantLinkWaitDivisor sets the threshold at which a job's network links matter (job.hasSignificantLinkWait): an attempt must have
-// spent a tenth of its time waiting for a link.
+// significantLinkWaitDivisor sets the threshold at which a job's network links matter (job.hasSignificantLinkWait): an
+// attempt must have spent a tenth of its time waiting for a link.
 const significantLinkWaitDivisor = 10
 
 // linkWaitReport is the latest report of how long a lease has waited for a network link.
@@ -22,10 +22,9 @@ type linkWaitReport struct {
 	reportedAt model.Time
 }
 
-// recordLinkWait stores a lease's report of how long it has waited for a network link. The argument ran is the lease's
-// total running time.
+// recordLinkWait stores a lease's report of how long it has waited for a network link.
 func (l *Ledger) recordLinkWait(lease *lease, wait *workpb.LinkWait, runningTime time.Duration) {
-	lease.linkWait = linkWaitReport{wait, l.now}
+	lease.linkWait = linkWaitReport{total: wait, reportedAt: l.now}
 	if waited := linkWaitTime(wait); waited > 0 && waited >= runningTime/significantLinkWaitDivisor {
 		lease.batch.stage.job.hasSignificantLinkWait = true
 	}
@@ -42,17 +41,19 @@ func sharedLinkWaitTime(wait *workpb.LinkWait) time.Duration {
 	return 0
 }
 
-// estimatedLinkWait returns an upper estimate of how long a lease has waited for a network link. If the job's attempts are
-// known to wait for links, the estimate includes the time since the latest report, up to two heartbeats.
+// estimatedLinkWait returns an upper estimate of how long a lease has waited for a network link. If the job's attempts
+// are known to wait for links, the estimate includes the time since the latest report, up to two heartbeats.
 func (ls *lease) estimatedLinkWait(at model.Time) time.Duration {
 	linkWait := linkWaitTime(ls.linkWait.total)
 	if ls.batch.stage.job.hasSignificantLinkWait {
-		linkWait += min(at.Sub(cmp.Or(ls.linkWait.reportedAt, ls.startedAt, ls.grantedAt)), 2*ls.worker.HeartbeatInterval)
+		unreportedSince := cmp.Or(ls.linkWait.reportedAt, ls.startedAt, ls.grantedAt)
+		linkWait += min(at.Sub(unreportedSince), 2*ls.worker.HeartbeatInterval)
 	}
 	return min(linkWait, ls.runningTime(at))
 }
 
-// ageExcludingLinkWait returns the time since a lease's grant, minus the time that it may have spent waiting for a link.
+// ageExcludingLinkWait returns the time since a lease's grant, minus the time that it may have spent waiting for a
+// link.
 func (ls *lease) ageExcludingLinkWait(at model.Time) time.Duration {
 	// Count from the lease's start and not from its grant, because a slow link may have delayed the previous lease
 	// in the same slot.
@@ -62,7 +63,7 @@ func (ls *lease) ageExcludingLinkWait(at model.Time) time.Duration {
 	return at.Sub(ls.grantedAt) - ls.estimatedLinkWait(at)
 }
 
-// elapsedExcludingOverhead returns an attempt's elapsedExcludingLoading, minus the time that the attempt waited for a network link.
+// elapsedExcludingOverhead returns an attempt's duration without the time spent loading code or waiting for a link.
 func elapsedExcludingOverhead(o *workpb.Outcome) time.Duration {
 	return max(elapsedExcludingLoading(o)-linkWaitTime(o.LinkWait), 0)
 }

@@ -9,29 +9,37 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// buildLeaseMessage builds the lease that is sent to the worker.
+// buildLeaseMessage returns the message that tells a worker what to run and which input to read. The fields are
+// documented in session.proto.
 func (l *Ledger) buildLeaseMessage(lease *lease) *workpb.Lease {
 	batch := lease.batch
 	stage := batch.stage
-	job := batch.stage.job
 	msg := &workpb.Lease{
-		Fence: lease.fence.Proto(), Kind: batch.kind, Range: batch.inputRange().Proto(), Batch: batch.number, Attempt: batch.leasesGranted,
-		Timeout: model.DurationOrNil(l.attemptTimeout(batch)), Slots: uint32(lease.slots), GpuMask: uint64(lease.gpus), MayRestart: batch.mayRestartJob(),
-		CallStartWindow: model.DurationOrNil(lease.callStartWindow), SharesSlot: lease.isSlotSharer(), IsLastCall: batch.callRetriesExhausted,
-		ExemptsFailedInvocations: batch.maySkipFailedInvocations(),
+		Fence:   lease.fence.Proto(),
+		Kind:    batch.kind,
+		Range:   batch.inputRange().Proto(),
+		Batch:   batch.number,
+		Attempt: batch.leasesGranted,
+
+		Slots:           uint32(lease.slots),
+		GpuMask:         uint64(lease.gpus),
+		SharesSlot:      lease.isSlotSharer(),
+		Partner:         lease.shufflePartner,
+		Timeout:         model.DurationOrNil(l.attemptTimeout(batch)),
+		CallStartWindow: model.DurationOrNil(lease.callStartWindow),
+
+		MayRestart:               batch.mayRestartJob(),
 		MayReturnRecords:         lease.mayReturnRecords(),
-		RetriesOnOtherHost:       batch.retriesOnOtherHost,
 		MayPostponeRetry:         batch.mayPostponeRetry(),
+		ExemptsFailedInvocations: batch.maySkipFailedInvocations(),
+		RetriesOnOtherHost:       batch.retriesOnOtherHost,
 		FirstRetryNumber:         batch.firstRetryNumber,
+		IsLastCall:               batch.callRetriesExhausted,
 		HasSuccessfulCall:        stage.hasSuccessfulCall(),
-		Partner:                  lease.shufflePartner,
+		DeadLetterBudget:         batch.deadLetterBudget(),
 	}
-	if bad, maxBad := uint64(job.badRecordCount()), stage.maxBadRecords(nil); bad < maxBad {
-		msg.DeadLetterBudget = maxBad - bad
-	}
-	if batch.kind == model.KindDeadLetter && (batch.failedInPreviousRun() || batch.isLeftToNextRun()) {
-		msg.DeadLetterBudget = unlimitedBadRecords
-	}
+
+	// A search for a bad record needs the failure that led to it.
 	if model.IsBadRecordSearch(batch.kind) {
 		msg.Failure = batch.lastErr.failure
 		msg.FailureCount = batch.attemptsBeforeBisect
@@ -40,25 +48,47 @@ func (l *Ledger) buildLeaseMessage(lease *lease) *workpb.Lease {
 			msg.Failure = &pb.Failure{Message: attemptsExhaustedMessage(batch), ExitStatus: -1}
 		}
 	}
-	if stage.plan == nil || stage.plan.Replans {
-		msg.FleetSlots = uint32(min(l.availableParallelism(stage), cmp.Or(job.user.slotQuota, math.MaxInt)))
+
+	// The planner needs the size of the fleet to decide how to distribute a query.
+	if runsPlanner := stage.plan == nil || stage.plan.Replans; runsPlanner {
+		quota := cmp.Or(stage.job.user.slotQuota, math.MaxInt)
+		msg.FleetSlots = uint32(min(l.availableParallelism(stage), quota))
 	}
+
+	l.setLeaseInputs(msg, lease)
+	return msg
+}
+
+// deadLetterBudget returns how many bad records the batch may skip: normally what remains of the job's --max-bad.
+func (b *batch) deadLetterBudget() uint64 {
+	if b.kind == model.KindDeadLetter && (b.failedInPreviousRun() || b.isLeftToNextRun()) {
+		return unlimitedBadRecords
+	}
+	used, limit := uint64(b.stage.job.badRecordCount()), b.stage.maxBadRecords(nil)
+	if used >= limit {
+		return 0
+	}
+	return limit - used
+}
+
+// setLeaseInputs lists in msg everything that the lease reads.
+func (l *Ledger) setLeaseInputs(msg *workpb.Lease, lease *lease) {
+	batch := lease.batch
+	stage := batch.stage
+	if stage.role == roleMerge {
+		msg.Inputs = batch.outputsToMerge()
+		return
+	}
+
 	switch {
-	case stage.role == roleMerge:
-		for i := stage.durable.DoneRanges.FirstEndingAfter(batch.from); i < len(stage.durable.DoneRanges.List) && stage.durable.DoneRanges.List[i].From < batch.to; i++ {
-			msg.Inputs = appendIfNotNil(msg.Inputs, stage.durable.DoneRanges.List[i].Value)
-		}
-		return msg
 	case lease.isExecutor():
+		// An executor receives its records from the stream's driver.
 	case stage.role == roleStream:
-		checkpoint := job.LatestCheckpoint()
-		if old := l.state.Job(model.JobID(job.Settings.ReplacedJob)); checkpoint == nil && old != nil {
-			checkpoint = old.LatestCheckpoint()
-		}
-		msg.Inputs = appendIfNotNil(nil, checkpoint)
+		msg.Inputs = appendIfNotNil(nil, l.checkpointToResume(stage.job))
 	default:
 		msg.Splits = batch.sourceSplits()
 	}
+
 	for _, read := range stage.upstreamReads {
 		switch {
 		case read.Table != "":
@@ -69,7 +99,26 @@ func (l *Ledger) buildLeaseMessage(lease *lease) *workpb.Lease {
 			msg.Inputs = batch.upstreamOutputs(read)
 		}
 	}
-	return msg
+}
+
+// outputsToMerge returns the outputs that the batch's own stage has produced within the batch's range.
+func (b *batch) outputsToMerge() (outputs []*workpb.Output) {
+	done := &b.stage.durable.DoneRanges
+	for i := done.FirstEndingAfter(b.from); i < len(done.List) && done.List[i].From < b.to; i++ {
+		outputs = appendIfNotNil(outputs, done.List[i].Value)
+	}
+	return outputs
+}
+
+// checkpointToResume returns a stream's latest checkpoint, or else that of the job that it replaces, or else nil.
+func (l *Ledger) checkpointToResume(job *job) *workpb.Output {
+	if checkpoint := job.LatestCheckpoint(); checkpoint != nil {
+		return checkpoint
+	}
+	if replaced := l.state.Job(model.JobID(job.Settings.ReplacedJob)); replaced != nil {
+		return replaced.LatestCheckpoint()
+	}
+	return nil
 }
 
 // sourceSplits returns the parts of the source that a batch reads, if any. If the plan keeps its files in a file list,
@@ -83,6 +132,7 @@ func (b *batch) sourceSplits() []*workpb.Split {
 	case jobPlan.FileList != nil:
 		return stage.layout.FirstAndLastSplit(b.from, b.to)
 	}
+
 	splits := stage.layout.Splits(b.from, b.to)
 	for _, s := range splits {
 		s.Source = model.WithoutCutPoints(jobPlan.Fragments[s.Fragment])

@@ -1,14 +1,22 @@
 package ledger
 
 import (
-	"cmp"
-
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
+
+// An outcome is a worker's report on how an attempt ended. The worker repeats it until it is acknowledged, so an
+// outcome may be late, may arrive twice, or may refer to a lease that has expired or that an earlier leader granted. In
+// this file, a nil lease means that the ledger has no active lease for the outcome.
+//
+// handleOutcome acknowledges each outcome, and then takes one of three paths:
+//
+//   - An accepted success finishes its range, even without a lease; see lease_success.go.
+//   - A refused success, such as the second one for a range, is discarded.
+//   - A failure ends its lease, and usually uses up an attempt; see fail_policy.go. Without a lease, it is ignored.
 
 func (l *Ledger) handleOutcomesReported(e OutcomesReported) {
 	worker := l.fleet.GetInSession(e.Worker, e.Session)
@@ -17,81 +25,75 @@ func (l *Ledger) handleOutcomesReported(e OutcomesReported) {
 		return
 	}
 	l.fleet.RecordMessage(worker, l.now)
-	for _, o := range e.Outcomes {
-		l.handleOutcome(worker, o)
+	for _, outcome := range e.Outcomes {
+		l.handleOutcome(worker, outcome)
 	}
 	l.wakeWorker(worker)
 }
 
+// refusalOutputNotInStore refuses an output on a worker's disk, if the job doesn't allow that location.
 const refusalOutputNotInStore = "its output must be in the store"
 
-// handleOutcome handles the end of an attempt. A success counts if its range is still needed, even if it
-// is late or another leader granted the lease.
+// handleOutcome handles the end of one attempt.
 func (l *Ledger) handleOutcome(worker *workers.Worker, outcome *workpb.Outcome) {
 	outcome = withoutReturnedRecords(outcome)
 	fence := model.FenceFromProto(outcome.Fence)
-	r := reportedRange(outcome)
-	elapsed := outcome.Elapsed.AsDuration()
+	reported := reportedRange(outcome)
+	ack := AcknowledgeOutcome{Worker: worker.ID, Session: worker.Session, Fence: fence}
 	lease := l.leasesByFence[fence]
 	if lease != nil && lease.worker != worker {
 		lease = nil
 	}
-	unknownExecutor := lease == nil && outcome.Kind == model.KindExecute
-	if unknownExecutor || lease != nil && lease.isExecutor() {
-		l.emitWhenDurable(AcknowledgeOutcome{worker.ID, worker.Session, fence, ""})
-		if lease != nil {
-			l.handleExecutorOutcome(lease, outcome)
-		}
+
+	// A stream's executor has no range to finish, so there is nothing to accept or refuse.
+	if lease == nil && outcome.Kind == model.KindExecute {
+		l.emitWhenDurable(ack)
 		return
 	}
+	if lease != nil && lease.isExecutor() {
+		l.emitWhenDurable(ack)
+		l.handleExecutorOutcome(lease, outcome)
+		return
+	}
+
+	// These observations hold however the attempt ended.
 	if lease != nil {
 		l.reclaimReturnedRecords(lease, outcome.ReturnedFrom)
-		l.recordLinkWait(lease, outcome.LinkWait, elapsed)
+		l.recordLinkWait(lease, outcome.LinkWait, outcome.Elapsed.AsDuration())
 		if outcome.UnreachablePartner != nil {
 			l.suspendShuffleServer(lease, outcome.UnreachablePartner)
 		}
 	}
-	refusal := ""
-	if model.IsSuccess(outcome.Class) {
-		refusal = cmp.Or(l.staleAttemptReason(fence, outcome.Kind, r), lease.outcomeMismatchReason(outcome))
-		if refusal == "" && !l.liveJobs[r.Job].AllowsOutputLocation(r.Stage, outcome.Output) {
-			refusal = refusalOutputNotInStore
-		}
-		if early := outcome.EarlyStop != nil || outcome.ReturnedFrom > 0; refusal == "" && early && !l.stageForRange(r).batchesCanEndEarly() {
-			l.refuseEarlyStop(lease, worker, outcome)
-			return
-		}
+
+	// Decide whether a success counts.
+	succeeded := model.IsSuccess(outcome.Class)
+	if succeeded {
+		ack.RefusalReason = l.successRefusalReason(lease, outcome, reported)
 	}
-	if refusal != "" && (l.state.ReferencesOutput(r, outcome.Output.GetObject()) || l.state.ReferencesDeadLetterObject(r.Job, outcome.DeadLetters.GetObject())) {
-		// This outcome was already accepted, and the worker has only repeated its report, so acknowledge it as a
-		// success.
-		l.emitWhenDurable(AcknowledgeOutcome{worker.ID, worker.Session, fence, ""})
+	refused := ack.RefusalReason != ""
+	endedEarly := succeeded && (outcome.EarlyStop != nil || outcome.ReturnedFrom > 0)
+	if endedEarly && !refused && !l.stageForRange(reported).batchesCanEndEarly() {
+		l.refuseEarlyStop(lease, worker, outcome)
 		return
 	}
-	l.emitWhenDurable(AcknowledgeOutcome{worker.ID, worker.Session, fence, refusal})
-	if lease != nil && refusal == "" {
+	if refused && l.wasAlreadyAccepted(outcome, reported) {
+		// The worker has only repeated its report. A refusal would make it delete an output that the job uses.
+		ack.RefusalReason = ""
+		l.emitWhenDurable(ack)
+		return
+	}
+
+	l.emitWhenDurable(ack)
+	if lease != nil && !refused {
 		lease.outcome = outcome
 	}
+
 	switch {
-	case refusal != "":
-		if partner := outcome.Output.GetPartner(); partner != nil {
-			l.emitWhenDurable(DropShuffleCopy{model.WorkerID(partner.Worker), r, fence})
-		}
-		if job := l.liveJobs[r.Job]; job != nil {
-			job.refusedOutcomes++
-			job.unloggedSlotTime.Discarded += elapsed
-		}
-		// The batch is still needed, and a cancelled merge would not be created again.
-		if lease != nil && refusal == refusalOutputNotInStore {
-			l.endLease(lease, endReturned, "")
-		} else if lease != nil {
-			l.endLease(lease, endReported, "")
-			l.cancelRange(lease.batch.stage, lease.batch.from, lease.batch.to, refusal)
-			l.requeueJob(lease.batch.stage.job)
-		}
-	case model.IsSuccess(outcome.Class) && outcome.EarlyStop != nil:
+	case refused:
+		l.handleRefusedOutcome(lease, outcome, reported, ack.RefusalReason)
+	case succeeded && outcome.EarlyStop != nil:
 		l.handleEarlyStop(lease, worker, outcome)
-	case model.IsSuccess(outcome.Class):
+	case succeeded:
 		l.recordIdleProcess(lease, outcome.LoadTime.AsDuration())
 		l.handleSuccessfulOutcome(lease, worker, outcome)
 	case lease != nil:
@@ -99,8 +101,22 @@ func (l *Ledger) handleOutcome(worker *workers.Worker, outcome *workpb.Outcome) 
 	}
 }
 
-// staleAttemptReason returns why an attempt is out of date, so that it must stop and its result is refused. It returns "" if
-// the attempt is still valid.
+// successRefusalReason returns why a successful outcome doesn't count, or "" if it does.
+func (l *Ledger) successRefusalReason(lease *lease, outcome *workpb.Outcome, reported model.Range) string {
+	if reason := l.staleAttemptReason(model.FenceFromProto(outcome.Fence), outcome.Kind, reported); reason != "" {
+		return reason
+	}
+	if lease != nil && !lease.matchesOutcome(outcome) {
+		return "its lease was granted for other work"
+	}
+	if !l.liveJobs[reported.Job].AllowsOutputLocation(reported.Stage, outcome.Output) {
+		return refusalOutputNotInStore
+	}
+	return ""
+}
+
+// staleAttemptReason returns why an attempt is out of date, so that it must stop and its result is refused. It returns
+// "" if the attempt is still valid.
 func (l *Ledger) staleAttemptReason(fence model.Fence, kind model.LeaseKind, r model.Range) string {
 	if fence.LogID != l.logID {
 		return "it belongs to another coordinator's log"
@@ -108,8 +124,8 @@ func (l *Ledger) staleAttemptReason(fence model.Fence, kind model.LeaseKind, r m
 	if !l.state.HasRequiredFacts(fence) {
 		return "it depends on state that was lost in a failover"
 	}
-	if refused := l.state.ObsoleteReason(kind, r); refused != "" {
-		return refused
+	if reason := l.state.ObsoleteReason(kind, r); reason != "" {
+		return reason
 	}
 	if fence.RequiredFacts < l.state.Job(r.Job).RequiredFacts {
 		return "it predates the job's retry or restart"
@@ -120,42 +136,76 @@ func (l *Ledger) staleAttemptReason(fence model.Fence, kind model.LeaseKind, r m
 	return ""
 }
 
-// outcomeMismatchReason checks that an outcome describes the same work as its lease. If it doesn't, outcomeMismatchReason returns the
-// reason for refusing the outcome. Only a faulty worker sends such an outcome. The result is "" if the outcome
-// matches, or if lease is nil.
-func (ls *lease) outcomeMismatchReason(o *workpb.Outcome) string {
-	if ls == nil {
-		return ""
+// matchesOutcome reports whether an outcome describes the work that was leased. Only a faulty worker reports other
+// work.
+func (ls *lease) matchesOutcome(outcome *workpb.Outcome) bool {
+	if outcome.Kind != ls.kind {
+		return false
 	}
 	// Also accept a shorter range: if a lease is adopted after it has stopped early, it covers only the positions
 	// up to the stop.
-	calledRange := model.RetainedRange(o.Range, max(o.EarlyStop.GetPosition(), o.EarlyStop.GetFailedTo()))
-	if leasedRange := ls.batch.inputRange(); o.Kind == ls.kind && (leasedRange == model.RangeFromProto(o.Range) || leasedRange == model.RangeFromProto(calledRange)) {
-		return ""
+	stoppedAt := max(outcome.EarlyStop.GetPosition(), outcome.EarlyStop.GetFailedTo())
+	upToStop := model.RetainedRange(outcome.Range, stoppedAt)
+	leased := ls.batch.inputRange()
+	return leased == model.RangeFromProto(outcome.Range) || leased == model.RangeFromProto(upToStop)
+}
+
+// wasAlreadyAccepted reports whether the job already refers to an object that the outcome's attempt has written.
+func (l *Ledger) wasAlreadyAccepted(outcome *workpb.Outcome, reported model.Range) bool {
+	return l.state.ReferencesOutput(reported, outcome.Output.GetObject()) ||
+		l.state.ReferencesDeadLetterObject(reported.Job, outcome.DeadLetters.GetObject())
+}
+
+// handleRefusedOutcome discards the work of a success that doesn't count.
+func (l *Ledger) handleRefusedOutcome(lease *lease, outcome *workpb.Outcome, reported model.Range, refusal string) {
+	if partner := outcome.Output.GetPartner(); partner != nil {
+		fence := model.FenceFromProto(outcome.Fence)
+		l.emitWhenDurable(DropShuffleCopy{Worker: model.WorkerID(partner.Worker), Range: reported, Fence: fence})
 	}
-	return "its lease was granted for other work"
+	if job := l.liveJobs[reported.Job]; job != nil {
+		job.refusedOutcomes++
+		job.unloggedSlotTime.Discarded += outcome.Elapsed.AsDuration()
+	}
+	if lease == nil {
+		return
+	}
+
+	// The batch is still needed, so run it again. If it were cancelled, a merge would not be created again.
+	if refusal == refusalOutputNotInStore {
+		l.endLease(lease, endReturned, "")
+		return
+	}
+
+	l.endLease(lease, endReported, "")
+	l.cancelRange(lease.batch.stage, lease.batch.from, lease.batch.to, refusal)
+	l.requeueJob(lease.batch.stage.job)
 }
 
 // handleFailedOutcome handles an unsuccessful outcome of an active lease.
 func (l *Ledger) handleFailedOutcome(lease *lease, outcome *workpb.Outcome) {
 	elapsed := outcome.Elapsed.AsDuration()
 	handedBack := outcome.Class == model.ClassReturned || outcome.Class == model.ClassCancelled
+
 	switch {
 	case handedBack && len(outcome.UnreachableShuffleServers) > 0:
 		l.handleUnreachableShuffle(lease, outcome)
 	case handedBack && elapsed > 0:
 		l.endLease(lease, endStopped, "")
-	case handedBack || lease.wasReadopted:
+	case handedBack || lease.wasReadopted: // the failure of a readopted lease has already been counted
 		l.endLease(lease, endReturned, "")
-	// The worker has lost the output of the only attempt that the batch may make.
 	case outcome.Class == model.ClassExpired && lease.batch.isAtMostOnce():
+		// The worker has lost the output of the only attempt that the batch may make.
 		l.endLease(lease, endLost, truncatedFailureMessage(outcome.Failure))
 	case requestsWiderTypes(outcome) && lease.mayRestartForWiderTypes():
-		l.endLeaseAndRestartJob(lease, outcome, &facts.JobRestarted{TypeWideningFailure: &pb.Failure{Widenings: outcome.Failure.Widenings}})
+		restart := &facts.JobRestarted{TypeWideningFailure: &pb.Failure{Widenings: outcome.Failure.Widenings}}
+		l.endLeaseAndRestartJob(lease, outcome, restart)
 	default:
 		l.endLease(lease, endReported, "")
 		attemptErr := attemptError{
-			class: outcome.Class, failure: outcome.Failure, reason: truncatedFailureMessage(outcome.Failure), fence: lease.fence,
+			class:       outcome.Class,
+			failure:     outcome.Failure,
+			reason:      truncatedFailureMessage(outcome.Failure),
+			fence:       lease.fence,
 			callRetries: outcome.CallRetries,
 		}
 		l.handleFailedAttempt(lease, attemptErr, lease.slotTime(elapsed))

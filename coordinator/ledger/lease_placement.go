@@ -8,8 +8,16 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// checkPlacement returns the first reason why a batch can't be leased to a worker now, or placement.OK. It is used both to
-// grant leases and to explain why a job waits.
+// This file decides whether a given batch may be leased to a given worker now. Each check returns a placement.Reason,
+// whose zero value has the kind placement.OK. The same checks serve to grant leases and to explain why a job waits, so
+// the explanation always agrees with the scheduler. checkPlacement asks three questions, in this order:
+//
+//  1. May the stage have another lease at all (checkStageAndQuota)?
+//  2. Would this worker suit the batch if it had a free slot (checkSuitabilityAndTime)? A worker is eligible if it has
+//     everything that the batch needs, and suitable if the batch also has no reason to wait for a better worker.
+//  3. Does the worker have capacity now (checkWorkerLoad)?
+
+// checkPlacement returns the first reason why a batch can't be leased to a worker now, or placement.OK.
 func (l *Ledger) checkPlacement(batch *batch, worker *workers.Worker) placement.Reason {
 	if r := l.checkStageAndQuota(batch.stage); r.Kind != placement.OK {
 		return r
@@ -25,21 +33,23 @@ func (l *Ledger) checkPlacement(batch *batch, worker *workers.Worker) placement.
 
 // checkStageAndQuota returns the reason why no batch of a stage may be leased now, or placement.OK.
 func (l *Ledger) checkStageAndQuota(stage *stage) placement.Reason {
-	job, r := stage.job, l.checkStageLeasable(stage)
-	if r.Kind == placement.OK && job.user.isAtQuota() {
-		return placement.Reason{Kind: placement.AtSlotQuota, Detail: job.user.name, Count: job.user.slotQuota}
+	if r := l.checkStageLeasable(stage); r.Kind != placement.OK {
+		return r
 	}
-	return r
+	if user := stage.job.user; user.isAtQuota() {
+		return placement.Reason{Kind: placement.AtSlotQuota, Detail: user.name, Count: user.slotQuota}
+	}
+	return placement.Reason{}
 }
 
 // isAtQuota reports whether the user is at the slot quota.
 func (u *user) isAtQuota() bool { return u.slotQuota > 0 && u.leasedSlots >= u.slotQuota }
 
-// checkStageLeasable is like blocked, but ignores the user's quota, so that jobs stay queued while their user is at the
-// quota.
+// checkStageLeasable is like checkStageAndQuota, but ignores the user's quota, so that jobs stay queued while their
+// user is at the quota.
 func (l *Ledger) checkStageLeasable(stage *stage) placement.Reason {
 	job := stage.job
-	due := job.SubmittedAt.Add(job.Settings.StartDelay.AsDuration())
+	startsAt := job.SubmittedAt.Add(job.Settings.StartDelay.AsDuration())
 	switch {
 	case job.pendingFailure.blocksNewLeases():
 		return placement.Reason{Kind: placement.JobFailing}
@@ -53,9 +63,10 @@ func (l *Ledger) checkStageLeasable(stage *stage) placement.Reason {
 		return placement.Reason{Kind: placement.AwaitsOutputMigration, Detail: string(job.pendingMigration().worker)}
 	case stage.isAtConcurrencyLimit() || job.leaseCount >= l.coreLeaseLimit(stage):
 		return placement.Reason{Kind: placement.AtConcurrencyLimit, Count: stage.leasesAgainstConcurrency()}
-	case l.now < due && stage.readsSource():
-		return placement.Reason{Kind: placement.AwaitsStartDelay, TimeLeft: due.Sub(l.now)}
+	case l.now < startsAt && stage.readsSource():
+		return placement.Reason{Kind: placement.AwaitsStartDelay, TimeLeft: startsAt.Sub(l.now)}
 	}
+
 	if l.isBlockedByBreaker(stage) {
 		return placement.Reason{
 			Kind:     placement.BreakerOpen,
@@ -64,7 +75,8 @@ func (l *Ledger) checkStageLeasable(stage *stage) placement.Reason {
 			TimeLeft: max(stage.breaker.nextTrialAt.Sub(l.now), 0),
 		}
 	}
-	// A throttled stage may still get slot sharers; see shouldRunAsSlotSharer.
+
+	// A throttled stage may still get leases that share a slot; see shouldRunAsSlotSharer.
 	if stage.isThrottled() && !stage.sharesSlots() && l.hasLeasableBatch(stage) {
 		return placement.Reason{Kind: placement.AtRateLimit, Count: stage.leaseCount}
 	}
@@ -96,26 +108,38 @@ func (l *Ledger) checkEligibility(batch *batch, worker *workers.Worker) placemen
 	if quota := stage.job.user.slotQuota; quota > 0 && stage.group.slotsForMemory(worker) > quota {
 		return placement.Reason{Kind: placement.MemoryOverQuota}
 	}
+
+	// Earlier attempts may have shown that the worker can't run the stage, or this batch.
 	if entry := stage.ineligibilities.findActive(worker, l.now); entry != nil {
 		return placement.Reason{Kind: verdict.PolicyByClass[entry.class].IneligibilityKind, Detail: entry.reason}
 	}
-	switch entry := batch.ineligibilities.findActive(worker, l.now); {
-	case entry == nil, entry.class == model.ClassDiskFull && model.IsBadRecordSearch(batch.kind):
+	entry := batch.ineligibilities.findActive(worker, l.now)
+	if entry == nil {
 		return placement.Reason{}
-	case batch.kind == model.KindExecute:
-		return placement.Reason{Kind: verdict.PolicyByClass[entry.class].IneligibilityKind, Detail: entry.reason}
-	default:
-		return placement.Reason{Kind: verdict.PolicyByClass[entry.class].IneligibilityKind}
 	}
+	if entry.class == model.ClassDiskFull && model.IsBadRecordSearch(batch.kind) {
+		return placement.Reason{}
+	}
+
+	reason := placement.Reason{Kind: verdict.PolicyByClass[entry.class].IneligibilityKind}
+	if batch.kind == model.KindExecute {
+		reason.Detail = entry.reason
+	}
+	return reason
 }
 
-// checkWorkerLoad returns the reason why a worker's current load or state leaves no room for a batch, or placement.OK.
-// Because avoids calls it, it must use no check that depends on avoids, such as checkWorkerSuitability or shouldRunAsSlotSharer.
+// checkWorkerLoad returns why a worker's current load or state leaves no capacity for a batch, or placement.OK.
+//
+// checkBetterWorker calls it for other workers. To avoid infinite recursion, it must therefore use nothing that leads
+// back there, such as checkWorkerSuitability or shouldRunAsSlotSharer.
 func (l *Ledger) checkWorkerLoad(batch *batch, worker *workers.Worker) placement.Reason {
 	if r := l.checkMemorySlots(batch, worker); r.Kind != placement.OK {
 		return r
 	}
-	if batch.needsIsolation && worker.LeaseCount > 0 || batch.needsWholeWorker() && l.hasNonDriverLeases(worker) {
+	if batch.needsIsolation && worker.LeaseCount > 0 {
+		return placement.Reason{Kind: placement.NeedsIdleWorker}
+	}
+	if batch.needsWholeWorker() && l.hasNonDriverLeases(worker) {
 		return placement.Reason{Kind: placement.NeedsIdleWorker}
 	}
 	if l.wouldGetTooFewSlots(batch, worker) {
@@ -130,16 +154,23 @@ func (l *Ledger) checkWorkerLoad(batch *batch, worker *workers.Worker) placement
 	if l.wouldStartSurplusProcess(batch.stage, worker) {
 		return placement.Reason{Kind: placement.FunctionNotLoaded}
 	}
-	if availability := worker.Availability(); availability != workers.Unavailable {
-		if r := l.checkFreeSlotsAndGPUs(batch.stage, worker); r.Kind != placement.OK {
-			return r
-		}
-		canStartOrQueue := availability != workers.QueueOnly || l.mayQueueAtBusyWorker(batch, worker)
-		if !canStartOrQueue || l.isolatedLeaseOn(worker) != nil {
-			return placement.Reason{Kind: placement.NoFreeSlot}
-		}
-		return placement.Reason{}
+
+	availability := worker.Availability()
+	if availability == workers.Unavailable {
+		return l.explainUnavailableWorker(batch, worker)
 	}
+	if r := l.checkFreeSlotsAndGPUs(batch.stage, worker); r.Kind != placement.OK {
+		return r
+	}
+	canStartOrQueue := availability != workers.QueueOnly || l.mayQueueAtBusyWorker(batch, worker)
+	if !canStartOrQueue || l.isolatedLeaseOn(worker) != nil {
+		return placement.Reason{Kind: placement.NoFreeSlot}
+	}
+	return placement.Reason{}
+}
+
+// explainUnavailableWorker returns the most informative reason why a worker accepts no leases.
+func (l *Ledger) explainUnavailableWorker(batch *batch, worker *workers.Worker) placement.Reason {
 	switch worker.State() {
 	case pb.WorkerState_WORKER_STATE_READY:
 		if r := l.checkFreeSlotsAndGPUs(batch.stage, worker); r.Kind == placement.GPUsInUse {
@@ -156,12 +187,15 @@ func (l *Ledger) checkWorkerLoad(batch *batch, worker *workers.Worker) placement
 	return placement.Reason{Kind: placement.WorkerDisconnected}
 }
 
-// mayQueueAtBusyWorker reports whether a batch may be queued at a busy worker. This is not allowed on a worker that runs a
-// stream's driver, because the batch would take the driver's slot at the next checkpoint.
+// mayQueueAtBusyWorker reports whether a batch may be queued at a busy worker. This is not allowed on a worker that
+// runs a stream's driver, because the batch would take the driver's slot at the next checkpoint.
 func (l *Ledger) mayQueueAtBusyWorker(batch *batch, worker *workers.Worker) bool {
 	load := l.loadsByWorker[worker]
-	prefetches := !load.isQueueingPaused && load.driverCount == 0
-	return prefetches && batch.isShortEnoughToQueue(worker) && l.isExpectedToFinishInTime(batch, worker, worker.LeasedSlots/worker.Slots+1)
+	if load.isQueueingPaused || load.driverCount > 0 || !batch.isShortEnoughToQueue(worker) {
+		return false
+	}
+	leasesAheadPerSlot := worker.LeasedSlots / worker.Slots
+	return l.isExpectedToFinishInTime(batch, worker, leasesAheadPerSlot+1)
 }
 
 // isShortEnoughToQueue reports whether a batch is short enough to be queued at a busy worker. Long batches wait at the

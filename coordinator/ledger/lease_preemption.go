@@ -11,8 +11,17 @@ import (
 	"github.com/millrace/millrace/internal/contract/needs"
 )
 
-// costlyPreemptionWaitFactor is the factor by which PreemptAfter is raised for a batch that is costly to preempt. Such a batch has
-// no retries, or needs a whole worker.
+// Fair sharing (lease_fair_shares.go) only distributes slots as they become free, so one user's long batches could keep
+// another user waiting indefinitely. Once a share, which is one user's jobs of one priority, has waited for
+// Config.PreemptAfter, the ledger therefore ends leases of users who have more slots:
+//
+//  1. choosePreemption collects the candidates on each worker: the leases that may be preempted for the share.
+//  2. planPreemptionOnWorker finds a waiting batch that could run there, and chooseVictims selects the candidates that
+//     must end to make room for it.
+//  3. preemptForWaitingUsers reserves the worker with the cheapest set of victims for that batch, and ends the victims.
+
+// costlyPreemptionWaitFactor is the factor by which PreemptAfter is raised for a batch that is costly to preempt. Such
+// a batch has no retries, or needs a whole worker.
 const costlyPreemptionWaitFactor = 10
 
 // preemption is a set of leases on one worker whose slots would let a waiting batch start.
@@ -21,27 +30,36 @@ type preemption struct {
 	victims []*lease // sorted by compareVictims; never empty
 }
 
-// preemptForWaitingUsers frees slots for the users who have waited too long. Each such user gets room for one batch at a time, and must
-// take it before more is freed. No timer is needed, because preempt runs on every step, and heartbeats cause steps.
+// preemptForWaitingUsers frees slots for the users who have waited too long. Each such user gets room for one batch at
+// a time, and must take it before more is freed. No timer is needed, because this function runs on every step, and
+// heartbeats cause steps.
 func (l *Ledger) preemptForWaitingUsers() {
-	due := func(share *fairShare) bool { return share.nextPreemptionAt <= l.now }
+	isDue := func(share *fairShare) bool { return share.nextPreemptionAt <= l.now }
 	for len(l.usersByName) > 1 {
-		i := slices.IndexFunc(l.waitingShares, due)
+		i := slices.IndexFunc(l.waitingShares, isDue)
 		if i < 0 {
 			return
 		}
+
 		share := l.waitingShares[i]
-		p := l.choosePreemption(share)
+		chosen := l.choosePreemption(share)
 		share.nextPreemptionAt = l.now.Add(l.cfg.PreemptAfter)
-		share.awaitsPreemptedSlot = p != nil
-		if p == nil {
+		share.awaitsPreemptedSlot = chosen != nil
+		if chosen == nil {
 			continue
 		}
 
 		// Reserve the worker, because it may have no credit until the victims have stopped.
-		worker := p.victims[0].worker
-		l.setReservation(&workerReservation{batch: p.batch, worker: worker, reservedAt: l.now, moveBackoff: l.cfg.PreemptAfter, hasPreempted: true})
-		l.endMatchingLeases(worker, func(lease *lease) bool { return slices.Contains(p.victims, lease) }, l.preemptLease)
+		worker := chosen.victims[0].worker
+		l.setReservation(&workerReservation{
+			batch:        chosen.batch,
+			worker:       worker,
+			reservedAt:   l.now,
+			moveBackoff:  l.cfg.PreemptAfter,
+			hasPreempted: true,
+		})
+		isVictim := func(lease *lease) bool { return slices.Contains(chosen.victims, lease) }
+		l.endMatchingLeases(worker, isVictim, l.preemptLease)
 		l.grantLeases()
 	}
 }
@@ -50,8 +68,9 @@ func (l *Ledger) preemptForWaitingUsers() {
 func (l *Ledger) preemptLease(lease *lease) {
 	// Count the lease's time as wasted, unless it is an executor, whose results have already been used.
 	if !lease.isExecutor() {
-		lease.batch.stage.job.unloggedSlotTime.Discarded += l.now.Sub(lease.startedAt) * time.Duration(lease.slots)
+		lease.batch.stage.job.unloggedSlotTime.Discarded += lease.slotTime(l.now.Sub(lease.startedAt))
 	}
+	// Keep the batch from taking the same slots back at once.
 	lease.batch.slotPolicy = max(lease.batch.slotPolicy, slotPolicyOneSlot)
 	if lease.batch.needsWholeWorker() {
 		l.loadsByWorker[lease.worker].wholeWorkerCooldownEndsAt = l.now.Add(l.minTimeBeforePreemption(lease))
@@ -62,13 +81,16 @@ func (l *Ledger) preemptLease(lease *lease) {
 // choosePreemption returns the cheapest preemption that lets a batch of the share start, or nil.
 func (l *Ledger) choosePreemption(share *fairShare) (best *preemption) {
 	isCheaper := func(victims []*lease) bool { return best == nil || l.compareVictimSets(victims, best.victims) < 0 }
+
 	// The random map order doesn't affect the result, because compareVictimSets is a total order.
 	for worker, load := range l.loadsByWorker {
 		// Queued leases would take the freed slots, so wait until recallStalledLeases has taken them back.
 		hasQueue := slices.ContainsFunc(load.leases, (*lease).isQueued)
-		if hasQueue || !worker.IsReady() || load.reservation != nil && load.reservation.hasPreempted {
+		isBeingPreempted := load.reservation != nil && load.reservation.hasPreempted
+		if hasQueue || isBeingPreempted || !worker.IsReady() {
 			continue
 		}
+
 		var candidates []*lease
 		for _, lease := range load.leases {
 			if l.isPreemptibleFor(lease, share) {
@@ -76,6 +98,8 @@ func (l *Ledger) choosePreemption(share *fairShare) (best *preemption) {
 			}
 		}
 		slices.SortFunc(candidates, l.compareVictims)
+
+		// No set of victims here can be cheaper than the cheapest candidate alone.
 		if len(candidates) == 0 || !isCheaper(candidates[:1]) {
 			continue
 		}
@@ -86,8 +110,8 @@ func (l *Ledger) choosePreemption(share *fairShare) (best *preemption) {
 	return best
 }
 
-// planPreemptionOnWorker returns a preemption for the share's first batch for which the candidates can make room on their
-// worker, or nil.
+// planPreemptionOnWorker returns a preemption for the share's first batch for which the candidates can make room on
+// their worker, or nil.
 func (l *Ledger) planPreemptionOnWorker(worker *workers.Worker, share *fairShare, candidates []*lease) *preemption {
 	for _, q := range share.queues {
 		if q.group.checkRequirements(worker).Kind != placement.OK {
@@ -100,7 +124,7 @@ func (l *Ledger) planPreemptionOnWorker(worker *workers.Worker, share *fairShare
 					continue
 				}
 				if victims := l.chooseVictims(batch, worker, candidates); len(victims) > 0 {
-					return &preemption{batch, victims}
+					return &preemption{batch: batch, victims: victims}
 				}
 			}
 		}
@@ -126,8 +150,9 @@ func (l *Ledger) isPlanningFutile(waiting *stage, worker *workers.Worker, candid
 	if waiting.plan != nil {
 		return false
 	}
-	first := &stage{job: job, group: job.firstStepGroup()}
-	return len(l.chooseVictims(&batch{stage: first}, worker, candidates)) == 0
+	// The job has no plan yet, so use a stand-in for a batch of its first step.
+	standIn := &batch{stage: &stage{job: job, group: job.firstStepGroup()}}
+	return len(l.chooseVictims(standIn, worker, candidates)) == 0
 }
 
 // firstStepGroup returns a group without members that has the needs of the job's first step.
@@ -136,21 +161,24 @@ func (j *job) firstStepGroup() *workerGroup {
 }
 
 // chooseVictims returns the candidates that must end for a batch to start on their worker, or nil if they can't make
-// room for it. Users lose leases only until they have fewer slots than the batch's user will have.
-// Otherwise they would preempt the batch in turn.
+// room for it.
 func (l *Ledger) chooseVictims(batch *batch, worker *workers.Worker, candidates []*lease) (victims []*lease) {
-	target := batch.stage.job.user.runningSlots + batch.slotsNeeded(worker)
-	lostSlots := map[*user]int{}
-	ends := map[*lease]bool{}
+	isVictim := map[*lease]bool{}
 	hasCapacity := func() bool {
-		return l.hasCapacityAlongside(batch, worker, func(lease *lease) bool { return !ends[lease] })
+		return l.hasCapacityAlongside(batch, worker, func(lease *lease) bool { return !isVictim[lease] })
 	}
+
+	// Add victims until the batch fits. A user loses leases only until they have fewer slots than the batch's user will
+	// have, because otherwise they would preempt the batch in turn.
+	winnerSlots := batch.stage.job.user.runningSlots + batch.slotsNeeded(worker)
+	lostSlots := map[*user]int{}
 	for _, lease := range candidates {
-		u := lease.batch.stage.job.user
-		wouldSwapPlaces := u.runningSlots == target && lease.slots > 1
-		if u.runningSlots-lostSlots[u] >= target && !wouldSwapPlaces && !hasCapacity() {
-			lostSlots[u] += lease.slots
-			ends[lease] = true
+		owner := lease.batch.stage.job.user
+		canSpareSlots := owner.runningSlots-lostSlots[owner] >= winnerSlots
+		wouldSwapPlaces := owner.runningSlots == winnerSlots && lease.slots > 1
+		if canSpareSlots && !wouldSwapPlaces && !hasCapacity() {
+			lostSlots[owner] += lease.slots
+			isVictim[lease] = true
 			victims = append(victims, lease)
 		}
 	}
@@ -158,18 +186,18 @@ func (l *Ledger) chooseVictims(batch *batch, worker *workers.Worker, candidates 
 		return nil
 	}
 
-	// A victim with several slots may have made earlier ones unnecessary.
+	// A victim with several slots may have made earlier ones unnecessary, so try to spare each.
 	for _, lease := range slices.Backward(victims) {
-		ends[lease] = false
+		isVictim[lease] = false
 		if !hasCapacity() {
-			ends[lease] = true
+			isVictim[lease] = true
 		}
 	}
-	return slices.DeleteFunc(victims, func(lease *lease) bool { return !ends[lease] })
+	return slices.DeleteFunc(victims, func(lease *lease) bool { return !isVictim[lease] })
 }
 
-// minTimeBeforePreemption returns the minimum time before a lease may be preempted. The lease must have run for that long,
-// and another user must have waited for that long.
+// minTimeBeforePreemption returns the minimum time before a lease may be preempted. The lease must have run for that
+// long, and another user must have waited for that long.
 func (l *Ledger) minTimeBeforePreemption(lease *lease) time.Duration {
 	if lease.batch.isAtMostOnce() || lease.batch.needsWholeWorker() {
 		return costlyPreemptionWaitFactor * l.cfg.PreemptAfter
@@ -192,16 +220,23 @@ func (l *Ledger) isPreemptibleFor(lease *lease, share *fairShare) bool {
 	return outranked && l.now.Sub(max(lease.startedAt, share.waitingSince)) >= l.minTimeBeforePreemption(lease)
 }
 
-// compareVictims prefers leases that are cheap to preempt, then those of the user with the most slots, then the youngest.
+// compareVictims prefers leases that are cheap to preempt, then those of the user with the most slots, then the
+// youngest.
 func (l *Ledger) compareVictims(a, b *lease) int {
-	return cmp.Or(cmp.Compare(l.minTimeBeforePreemption(a), l.minTimeBeforePreemption(b)), cmp.Compare(
-		b.batch.stage.job.user.runningSlots, a.batch.stage.job.user.runningSlots,
-	),
-		cmp.Compare(b.fence.Term, a.fence.Term), cmp.Compare(b.fence.LeaseNumber, a.fence.LeaseNumber))
+	return cmp.Or(
+		cmp.Compare(l.minTimeBeforePreemption(a), l.minTimeBeforePreemption(b)),
+		cmp.Compare(b.batch.stage.job.user.runningSlots, a.batch.stage.job.user.runningSlots),
+		cmp.Compare(b.fence.Term, a.fence.Term),
+		cmp.Compare(b.fence.LeaseNumber, a.fence.LeaseNumber),
+	)
 }
 
 // compareVictimSets compares sorted sets by their costliest victims. Among equally cheap sets, it prefers the smaller.
 func (l *Ledger) compareVictimSets(a, b []*lease) int {
-	lastA, lastB := a[len(a)-1], b[len(b)-1]
-	return cmp.Or(cmp.Compare(l.minTimeBeforePreemption(lastA), l.minTimeBeforePreemption(lastB)), cmp.Compare(len(a), len(b)), l.compareVictims(lastA, lastB))
+	costliestA, costliestB := a[len(a)-1], b[len(b)-1]
+	return cmp.Or(
+		cmp.Compare(l.minTimeBeforePreemption(costliestA), l.minTimeBeforePreemption(costliestB)),
+		cmp.Compare(len(a), len(b)),
+		l.compareVictims(costliestA, costliestB),
+	)
 }

@@ -4,7 +4,14 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
-// peekNextBatch returns the stage's next batch to lease, or nil.
+// This file decides which parts of a stage's input may be leased now, whatever the worker. Work without a lease is
+// either a ready batch, which has already been cut, or a range of free positions. Two bounds restrict both kinds:
+//
+//   - Positions below stage.withheldUpTo may still be leased by the previous leader, so they wait for its workers.
+//   - Positions beyond lastStartablePosition would take the stage too far ahead of whatever consumes its output.
+
+// peekNextBatch returns the stage's next batch to lease, or nil. It cuts nothing: a free range is represented by a
+// placeholder batch.
 func (l *Ledger) peekNextBatch(stage *stage) *batch {
 	for _, batch := range stage.readyBatches {
 		if l.inLeasableRange(batch) {
@@ -24,7 +31,10 @@ func (l *Ledger) peekNextBatch(stage *stage) *batch {
 // ready to run.
 func (s *stage) hasUnleasedWork() bool {
 	last := s.lastNeededPosition()
-	return s.freePositions.PositionCount > 0 && s.freePositions.List[0].From <= last || len(s.readyBatches) > 0 && s.readyBatches[0].from <= last
+	if s.freePositions.PositionCount > 0 && s.freePositions.List[0].From <= last {
+		return true
+	}
+	return len(s.readyBatches) > 0 && s.readyBatches[0].from <= last
 }
 
 // firstFreeRange returns the stage's first free range, and whether it may be leased.
@@ -32,6 +42,7 @@ func (l *Ledger) firstFreeRange(stage *stage) (from, to model.Position, ok bool)
 	if !stage.inputsFitInLease() {
 		return 0, 0, false
 	}
+
 	i := 0
 	if stage.withheldUpTo > 0 {
 		i = stage.freePositions.FirstEndingAfter(stage.withheldUpTo)
@@ -39,6 +50,7 @@ func (l *Ledger) firstFreeRange(stage *stage) (from, to model.Position, ok bool)
 	if i >= len(stage.freePositions.List) {
 		return 0, 0, false
 	}
+
 	from = max(stage.freePositions.List[i].From, stage.withheldUpTo)
 	to = stage.roundDownToWholeCalls(from, stage.freePositions.List[i].To)
 	return from, to, from < to && from <= l.lastStartablePosition(stage)
@@ -53,33 +65,44 @@ func (l *Ledger) inLeasableRange(batch *batch) bool {
 // inputsFitInLease reports whether the stage's inputs are few and small enough to be sent in a lease.
 func (s *stage) inputsFitInLease() bool { return !s.awaitsSpill && !s.hasTooManyInputs }
 
-// unorderedUnreadFactor is the factor by which MaxUnreadOutputs is raised for an unordered result. Such a result needs a
-// higher limit: the outputs that follow a slow batch count as unread even after they have been sent.
+// unorderedUnreadFactor is the factor by which MaxUnreadOutputs is raised for an unordered result. Such a result needs
+// a higher limit: the outputs that follow a slow batch count as unread even after they have been sent.
 const unorderedUnreadFactor = 50
 
-// lastStartablePosition returns the last position at which a batch may start. In a serial stage, that is the end of the
-// previous batch. For a read-once result, it applies backpressure: if too much of the result is unread, only the
-// batch that the reader needs next may start. Outputs that were already sent don't count toward MaxUnreadOutputs.
+// noStartablePosition is less than every position.
+const noStartablePosition = model.Position(-1)
+
+// lastStartablePosition returns the last position at which a batch of the stage may start.
 func (l *Ledger) lastStartablePosition(stage *stage) model.Position {
+	job := stage.job
 	durable := stage.durable
 	if stage.role == roleStream {
-		return durable.DonePrefixEnd
+		return durable.DonePrefixEnd // a stream's batches run one after another
 	}
 	if consumer := stage.consumerStage(); consumer != nil {
-		return min(l.lastProducerPosition(stage, consumer), stage.job.pendingFailure.lastAllowedPosition(stage.index))
+		return min(l.lastProducerPosition(stage, consumer), job.pendingFailure.lastAllowedPosition(stage.index))
 	}
-	read := max(stage.job.ResultReadPosition, stage.job.resultSentUpTo)
-	maxUnread := l.cfg.MaxUnreadOutputs
-	if stage.job.DeliversUnordered(stage.index) {
-		maxUnread *= unorderedUnreadFactor
-	}
-	// While workers hold outputs, no client may read the result (see MayLoseResult), so don't wait for a reader.
-	hasReader := durable.KeepsOutputsSeparate && !stage.plan.GetFeeds() && !stage.job.HasLocalOutputs()
-	if !hasReader || durable.OutputBytes < l.cfg.MaxUnreadBytes && len(durable.DoneRanges.List)-durable.DoneRanges.FirstEndingAfter(read) < maxUnread {
+
+	// Only the reader of a read-once result applies backpressure. No client may read the result while outputs are on
+	// workers' disks, so don't wait for a reader then.
+	hasReader := durable.KeepsOutputsSeparate && !stage.plan.GetFeeds() && !job.HasLocalOutputs()
+	if !hasReader {
 		return stage.lastNeededPosition()
 	}
-	if read == durable.DonePrefixEnd {
+
+	readUpTo := max(job.ResultReadPosition, job.resultSentUpTo)
+	unreadOutputs := len(durable.DoneRanges.List) - durable.DoneRanges.FirstEndingAfter(readUpTo)
+	maxUnreadOutputs := l.cfg.MaxUnreadOutputs
+	if job.DeliversUnordered(stage.index) {
+		maxUnreadOutputs *= unorderedUnreadFactor
+	}
+	if durable.OutputBytes < l.cfg.MaxUnreadBytes && unreadOutputs < maxUnreadOutputs {
+		return stage.lastNeededPosition()
+	}
+
+	// Too much of the result is unread, so only a batch that the reader is waiting for may start.
+	if readUpTo == durable.DonePrefixEnd {
 		return durable.DonePrefixEnd
 	}
-	return -1
+	return noStartablePosition
 }

@@ -3,52 +3,66 @@ package ledger
 import (
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// recallLeasesForIdleWorkers asks busy workers to return waiting leases that an idle worker could run. It searches at
-// most twice per RecallQueuedAfter.
+// A busy worker may have leases queued behind its running ones. To recall such a lease is to ask the worker to return
+// it, so that its batch can run elsewhere. Only the worker knows whether the lease has started, so a recall is a
+// request: the lease stays active until the worker reports that it has returned it.
+
+// recallLeasesForIdleWorkers asks busy workers to return queued leases that an idle worker could run. It searches at
+// most twice per RecallQueuedAfter, and each search visits a busy worker at most once.
 func (l *Ledger) recallLeasesForIdleWorkers() {
 	if len(l.backloggedWorkers) == 0 || l.now < l.nextRecallAt {
 		return
 	}
-	from := 0
-	for worker := range l.fleet.WithAvailability(workers.Idle, workers.IdleWithGPU) {
+
+	unvisited := l.backloggedWorkers
+	for idle := range l.fleet.WithAvailability(workers.Idle, workers.IdleWithGPU) {
+		// The interval starts only if there is an idle worker. The extra nanosecond keeps it from being empty.
 		if l.nextRecallAt <= l.now {
-			l.nextRecallAt = l.now.Add(l.cfg.RecallQueuedAfter/2 + 1)
+			l.nextRecallAt = l.now.Add(l.cfg.RecallQueuedAfter/2 + time.Nanosecond)
 			l.scheduleTick(l.nextRecallAt)
 		}
-		for ; from < len(l.backloggedWorkers); from++ {
-			if l.tryRecallForIdleWorker(worker, l.backloggedWorkers[from]) {
-				from++
+
+		for len(unvisited) > 0 {
+			busy := unvisited[0]
+			unvisited = unvisited[1:]
+			if recalled := l.tryRecallForIdleWorker(idle, busy); recalled {
 				break
 			}
 		}
-		if from == len(l.backloggedWorkers) {
+		if len(unvisited) == 0 {
 			return
 		}
 	}
 }
 
-// tryRecallForIdleWorker tries to move work from a busy worker to an idle worker. It recalls the busy worker's newest lease,
-// if that lease has been queued for a long time and could run on the idle worker.
+// tryRecallForIdleWorker tries to move work from a busy worker to an idle worker. It recalls the busy worker's newest
+// lease, if that lease has been queued for a long time and could run on the idle worker.
 func (l *Ledger) tryRecallForIdleWorker(idle, busy *workers.Worker) bool {
-	list := l.loadsByWorker[busy].leases
-	for list[len(list)-1].isSlotSharer() {
-		list = list[:len(list)-1]
+	// Skip the leases that share a slot, since they never queue. A backlogged worker always has another lease.
+	leases := l.loadsByWorker[busy].leases
+	for leases[len(leases)-1].isSlotSharer() {
+		leases = leases[:len(leases)-1]
 	}
-	lease := list[len(list)-1]
-	if !l.mayRecallLease(lease) || l.now.Sub(lease.grantedAt) < l.cfg.RecallQueuedAfter || l.checkPlacement(lease.batch, idle).Kind != placement.OK {
+	newest := leases[len(leases)-1]
+
+	if !l.mayRecallLease(newest) || l.now.Sub(newest.grantedAt) < l.cfg.RecallQueuedAfter {
 		return false
 	}
-	l.recallLease(lease, "another worker is idle")
+	if l.checkPlacement(newest.batch, idle).Kind != placement.OK {
+		return false
+	}
+	l.recallLease(newest, "another worker is idle")
 	return true
 }
 
-// recallStalledLeases takes back leases that have been queued at a worker for a long time, behind batches that may never
-// end. The recalled batches then wait at the coordinator, where they can trigger a preemption.
+// recallStalledLeases takes back leases that have been queued at a worker for a long time, behind batches that may
+// never end. The recalled batches then wait at the coordinator, where they can trigger a preemption.
 func (l *Ledger) recallStalledLeases(worker *workers.Worker) {
 	load := l.loadsByWorker[worker]
 	maxQueueTime := l.cfg.PreemptAfter
@@ -80,16 +94,13 @@ func (l *Ledger) mayRecallLease(lease *lease) bool {
 // later: it is lost if the session breaks, or if the grant is still waiting for the log.
 func (l *Ledger) recallLease(lease *lease, reason string) {
 	lease.nextRecallAt = l.now.Add(l.cfg.Fleet.LeaseDuration)
-	l.emit(Revoke{lease.worker.ID, lease.worker.Session, lease.fence, true, reason})
+	l.emit(Revoke{Worker: lease.worker.ID, Session: lease.worker.Session, Fence: lease.fence, OnlyIfQueued: true, Reason: reason})
 }
 
-// updateBackloggedWorkers updates the worker's membership in l.crowded, the list of workers that have queued leases.
+// updateBackloggedWorkers adds the worker to l.backloggedWorkers if it has queued leases, and otherwise removes it.
 func (l *Ledger) updateBackloggedWorkers(worker *workers.Worker) {
-	i, isListed := slices.BinarySearchFunc(
-		l.backloggedWorkers,
-		worker,
-		func(a, b *workers.Worker) int { return strings.Compare(string(a.ID), string(b.ID)) },
-	)
+	byID := func(a, b *workers.Worker) int { return strings.Compare(string(a.ID), string(b.ID)) }
+	i, isListed := slices.BinarySearchFunc(l.backloggedWorkers, worker, byID)
 	switch hasBacklog := worker.LeasedSlots > worker.Slots; {
 	case hasBacklog && !isListed:
 		l.backloggedWorkers = slices.Insert(l.backloggedWorkers, i, worker)

@@ -5,9 +5,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A worker can return the records of its batch that wait behind a slow call. It commits to not
-// processing them, and its lease shrinks. The log needs no fact for this, because every later message about the
-// lease repeats which records were returned.
+// If a call to the user's code is slow, the later records of its batch would wait although other slots may be free.
+// The worker can therefore return those records: it promises not to process them, and its lease shrinks. The log needs
+// no fact for this, because every later message about the lease repeats which records were returned.
 
 // mayReturnRecords reports whether a lease may shrink. A range with a logged failure must keep its bounds, because the
 // next leader recreates the range's batch from the log.
@@ -22,27 +22,29 @@ func (b *batch) canEndAt(at model.Position) bool {
 	return inside && b.kind == model.KindProcess && b.stage.batchesCanEndEarly()
 }
 
-// reclaimReturnedRecords shrinks a lease if its worker has given back more of the lease's positions.
-func (l *Ledger) reclaimReturnedRecords(lease *lease, from int64) {
+// reclaimReturnedRecords shrinks a lease whose worker has returned the positions from returnedFrom onwards. It does
+// nothing if the worker has returned none, or if the lease has already shrunk that far.
+func (l *Ledger) reclaimReturnedRecords(lease *lease, returnedFrom int64) {
 	batch := lease.batch
-	at := model.Position(from)
+	at := model.Position(returnedFrom)
 	if !batch.canEndAt(at) {
 		return
 	}
-	// Don't free the positions of a duplicate lease. Its batch is already dropped, and other batches own the
-	// positions.
+
+	// Don't free the positions of a duplicate lease. Its batch is already dropped, and other batches own the positions.
 	if lease.isDuplicate {
 		batch.to = at
 		return
 	}
+
 	l.shrinkBatch(batch, at)
 	if batch.isAtMostOnce() {
-		l.logAtMostOnceStart(lease)
+		l.logAtMostOnceStart(lease) // the logged start must no longer cover the returned records
 	}
 }
 
-// shrinkBatch shortens a batch to end at the given position, and frees the rest. Slow records are often adjacent, so the
-// next batches start small again.
+// shrinkBatch shortens a batch to end at the given position, and frees the rest. Slow records are often adjacent, so
+// the next batches start small again.
 func (l *Ledger) shrinkBatch(batch *batch, at model.Position) {
 	stage := batch.stage
 	stage.batches.RemoveOverlapping(batch.from, batch.to)
@@ -55,8 +57,8 @@ func (l *Ledger) shrinkBatch(batch *batch, at model.Position) {
 	l.requeueJob(stage.job)
 }
 
-// withoutReturnedRecords returns the outcome with its range shortened, so that it omits the positions that the worker has
-// given back.
+// withoutReturnedRecords returns the outcome with its range shortened, so that it omits the positions that the worker
+// has given back.
 func withoutReturnedRecords(o *workpb.Outcome) *workpb.Outcome {
 	if o.ReturnedFrom == 0 {
 		return o
@@ -66,12 +68,13 @@ func withoutReturnedRecords(o *workpb.Outcome) *workpb.Outcome {
 	return kept
 }
 
-// shrinkBatchToHeldLease handles a lease that has expired although its worker still runs it. It shrinks the lease's batch to
-// the range that the worker still has, so that the lease can be adopted again.
+// shrinkBatchToHeldLease handles a lease that has expired although its worker still runs it. It shrinks the lease's
+// batch to the range that the worker still has, so that the lease can be adopted again.
 func (l *Ledger) shrinkBatchToHeldLease(stage *stage, held *workpb.HeldLease) {
 	r := model.RangeFromProto(held.Range)
 	at := model.Position(held.ReturnedFrom)
-	if span := stage.batches.FindExact(r.From, r.To); span != nil && span.Value.isPending() && span.Value.canEndAt(at) {
+	span := stage.batches.FindExact(r.From, r.To)
+	if span != nil && span.Value.isPending() && span.Value.canEndAt(at) {
 		l.shrinkBatch(span.Value, at)
 	}
 }

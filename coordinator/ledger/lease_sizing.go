@@ -8,16 +8,21 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// batchSizedForWorker returns a batch that starts at the beginning of a free range, and is sized for the given worker. It
-// doesn't add the batch to the stage's batches.
+// A new batch is cut only when a worker is about to receive it, so that its size can reflect that worker's speed. The
+// rules for sizes are in package batching. This file collects their inputs in a batching.SizeRequest, and selects the
+// rule that applies to the stage.
+
+// batchSizedForWorker returns a batch that starts at the beginning of a free range, and is sized for the given worker.
+// It doesn't add the batch to the stage's batches.
 func (l *Ledger) batchSizedForWorker(stage *stage, worker *workers.Worker, from, to model.Position) batch {
 	request := l.sizingRequestForWorker(stage, worker)
 	request.AllowsTrialSize = true
 	batch := batch{stage: stage, kind: stage.batchKind(), from: from, to: l.nextBatchEnd(stage, from, to, request)}
+	// Shorten the batch if the worker's allocation would end first. Plan for only half of the remaining time, because
+	// the batch may end at a later position than requested.
 	if request.PositionsPerSecond > 0 && !l.isExpectedToFinishInTime(&batch, worker, 1) {
-		// Size the batch for only half of the worker's remaining time, because the batch may end at a later
-		// position than requested.
-		maxPositions := stage.speed.forWorkerWithLink(worker) * (worker.AllocationEndsAt.Sub(l.now) - allocationEndMargin).Seconds() / 2
+		timeLeft := worker.AllocationEndsAt.Sub(l.now) - allocationEndMargin
+		maxPositions := stage.speed.forWorkerWithLink(worker) * timeLeft.Seconds() / 2
 		request.MaxPositions = model.Position(max(min(maxPositions, float64(batch.to-from)), 1))
 		batch.to = min(batch.to, l.nextBatchEnd(stage, from, to, request))
 	}
@@ -31,7 +36,8 @@ func (l *Ledger) sizingRequestForWorker(stage *stage, worker *workers.Worker) ba
 	return request
 }
 
-// sizingRequestAtSpeed collects the values that package batching needs to size a stage's next batch for a worker of the given speed.
+// sizingRequestAtSpeed collects the values that package batching needs to size a stage's next batch. The speed is in
+// positions per second, and is 0 if it is unknown.
 func (l *Ledger) sizingRequestAtSpeed(stage *stage, speed float64) batching.SizeRequest {
 	request := batching.SizeRequest{
 		FreePositions:      stage.freePositions.PositionCount,
@@ -45,13 +51,15 @@ func (l *Ledger) sizingRequestAtSpeed(stage *stage, speed float64) batching.Size
 		IsComputeHeavy:     stage.wasRebalanced || stage.runsUserCode(),
 		RunsUserCode:       stage.runsUserCode(),
 	}
+
 	// Raise the size limit to the largest successful batch. If such a batch fitted into memory, the earlier
 	// failure was caused by a record and not by the batch size.
 	if request.MaxPositions > 0 {
 		request.MaxPositions = max(request.MaxPositions, stage.durable.LargestBatchPositions)
 	}
+
 	// Also count the slots that pools will add. Otherwise a pool's first worker would get the whole stage.
-	if bySlots := speed == 0 || stage.isPartitioned(); bySlots && request.IsComputeHeavy {
+	if isSizedBySlots := speed == 0 || stage.isPartitioned(); isSizedBySlots && request.IsComputeHeavy {
 		request.Slots = max(request.Slots, l.expectedPoolSlots(stage))
 	}
 	return request
@@ -59,21 +67,26 @@ func (l *Ledger) sizingRequestAtSpeed(stage *stage, speed float64) batching.Size
 
 // nextBatchEnd returns the end position for a new batch that starts at the beginning of a free range.
 func (l *Ledger) nextBatchEnd(stage *stage, from, to model.Position, request batching.SizeRequest) model.Position {
+	sizing := &l.cfg.BatchSizing
 	switch {
 	case stage.isPartitioned():
-		return stage.inputSizes.NextBatchEnd(from, to, &l.cfg.BatchSizing, l.cfg.LargeStageBytes, request)
+		return stage.inputSizes.NextBatchEnd(from, to, sizing, l.cfg.LargeStageBytes, request)
+
 	case !stage.hasRecordLayout():
-		return to
+		return to // the input can't be cut
+
 	case stage.isSizedByCallTime():
 		if stage.hasRowLimit() {
 			request.MaxPositions = min(cmp.Or(request.MaxPositions, endOfInput), stage.maxBatchSizeForRowLimit(request.Slots))
 		} else {
 			request.DownstreamCapacity = l.maxBatchPositions(stage)
 		}
-		return stage.callBatchSizer.NextBatchEnd(stage.layout, from, to, &l.cfg.BatchSizing, request)
+		return stage.callBatchSizer.NextBatchEnd(stage.layout, from, to, sizing, request)
+
 	case stage.hasRowLimit():
-		probe := stage.layout.MaxSizeForLimitQuery(&l.cfg.BatchSizing, stage.plan.GetPrefixLimit(), stage.durable.DonePrefixEnd, request.Slots)
-		request.MaxPositions = min(cmp.Or(request.MaxPositions, probe), probe)
+		// Keep the batches small, because the first few may already satisfy the LIMIT.
+		maxSize := stage.layout.MaxSizeForLimitQuery(sizing, stage.plan.GetPrefixLimit(), stage.durable.DonePrefixEnd, request.Slots)
+		request.MaxPositions = min(cmp.Or(request.MaxPositions, maxSize), maxSize)
 	}
-	return stage.layout.NextBatchEnd(from, to, &l.cfg.BatchSizing, request)
+	return stage.layout.NextBatchEnd(from, to, sizing, request)
 }

@@ -10,9 +10,9 @@ import (
 )
 
 // If a function spends most of its time waiting, all its calls on a worker share one process, which takes one
-// slot. The lease that holds this slot is called the slot owner. While the slot owner runs, the worker gets further leases
-// of the same stage. These leases are called slot sharers, and take no slot. When the slot owner ends, the usual rules
-// decide which job gets the slot.
+// slot. The lease that holds this slot is called the slot owner. While the slot owner runs, the worker gets further
+// leases of the same stage. These leases are called slot sharers, and take no slot. When the slot owner ends, the usual
+// rules decide which job gets the slot.
 
 // callsPerSlotOwner is the number of concurrent calls per process. A stage with a higher concurrency gets more
 // processes, if there are other workers.
@@ -21,6 +21,9 @@ const callsPerSlotOwner = 64
 // maxSharedCalls limits the number of leases in a stage whose calls share a process. Such a stage needs its own
 // limit, because slot sharers use neither slots nor credit.
 const maxSharedCalls = 10_000
+
+// slotSharerSlots is the slot count that identifies a lease as a slot sharer.
+const slotSharerSlots = 0
 
 // sharesSlots reports whether the stage's leases on a worker share a slot.
 func (s *stage) sharesSlots() bool { return s.callPlan().GetShared() && s.hasRecordLayout() }
@@ -45,25 +48,32 @@ func (s *stage) maxUsableSlots() int {
 // mayShareSlot reports whether the batch's lease may share a slot with other leases, as its owner or as a sharer.
 func (b *batch) mayShareSlot() bool { return b.stage.sharesSlots() && !b.needsWholeWorker() }
 
-// isSlotSharer reports whether the lease has no slot of its own, and runs in the slot of another lease (its slot owner).
-func (ls *lease) isSlotSharer() bool { return ls.slots == 0 }
+// isSlotSharer reports whether the lease has no slot of its own, and runs in the slot of another lease (its slot
+// owner).
+func (ls *lease) isSlotSharer() bool { return ls.slots == slotSharerSlots }
 
-// shouldRunAsSlotSharer reports whether a batch should run as a slot sharer instead of taking a slot on a worker. That is the case if the worker
-// already has a slot owner that can take the batch, or if the stage has enough such slot owners elsewhere.
+// shouldRunAsSlotSharer reports whether a batch should run as a slot sharer instead of taking a slot on a worker. That
+// is the case if the worker already has a slot owner that can take the batch, or if the stage has enough such slot
+// owners elsewhere.
 func (l *Ledger) shouldRunAsSlotSharer(batch *batch, worker *workers.Worker) bool {
 	if !batch.mayShareSlot() {
 		return false
 	}
-	slotOwners := 0
-	for _, lease := range batch.stage.slotOwners {
-		if l.canShareSlot(lease, batch) {
-			slotOwners++
-			if lease.worker == worker {
-				return true
-			}
+
+	stage := batch.stage
+	ownersElsewhere := 0
+	for _, owner := range stage.slotOwners {
+		if !l.canShareSlot(owner, batch) {
+			continue
 		}
+		if owner.worker == worker {
+			return true
+		}
+		ownersElsewhere++
 	}
-	return slotOwners >= batch.stage.maxUsableSlots() || slotOwners > 0 && batch.stage.isThrottled()
+
+	// Another process would not speed up a stage that is waiting for its rate limit.
+	return ownersElsewhere >= stage.maxUsableSlots() || (ownersElsewhere > 0 && stage.isThrottled())
 }
 
 // canShareSlot reports whether a batch may run as the slot sharer of a slot owner.
@@ -72,8 +82,8 @@ func (l *Ledger) canShareSlot(slotOwner *lease, batch *batch) bool {
 	if !slotOwner.hasSlot || !worker.IsReady() || !batch.mayShareSlot() {
 		return false
 	}
-	isBarred := l.loadsByWorker[worker].isBeingEmptied() && l.isReservedForOtherBatch(worker, batch)
-	return !isBarred && l.checkSuitabilityAndTime(batch, worker).Kind == placement.OK
+	wouldDelayReservation := l.loadsByWorker[worker].isBeingEmptied() && l.isReservedForOtherBatch(worker, batch)
+	return !wouldDelayReservation && l.checkSuitabilityAndTime(batch, worker).Kind == placement.OK
 }
 
 // addSlotOwner registers a lease that has a slot, so that slot sharers can share the slot.
@@ -85,7 +95,7 @@ func (l *Ledger) addSlotOwner(lease *lease) {
 	}
 }
 
-// removeSlotOwner notes the end of a lease, which may be a slot owner.
+// removeSlotOwner unregisters an ended lease. It does nothing if the lease is not a slot owner.
 func (l *Ledger) removeSlotOwner(lease *lease) {
 	stage := lease.batch.stage
 	if !slices.Contains(stage.slotOwners, lease) {
@@ -98,32 +108,40 @@ func (l *Ledger) removeSlotOwner(lease *lease) {
 	l.needsFleetPass = true
 }
 
-// grantSlotSharers grants slot sharers, which share the slot of a running lease (a slot owner). It takes the slot owners in
-// turn, until each stage reaches its concurrency limit.
+// grantSlotSharers offers work to each stage's slot owners in round-robin order, until all of them in a row have
+// declined, or the job has nothing left to lease.
 func (l *Ledger) grantSlotSharers() {
 	for _, stage := range l.slotSharingStages {
-		for refused := 0; refused < len(stage.slotOwners) && stage.job.queue != nil; refused++ {
+		declinedInARow := 0
+		for declinedInARow < len(stage.slotOwners) && stage.job.queue != nil {
 			slotOwner := stage.slotOwners[0]
 			stage.slotOwners = append(stage.slotOwners[1:], slotOwner)
-			if batch := l.pickSlotSharerBatch(slotOwner); batch != nil {
-				l.issueLease(batch, slotOwner.worker, 0)
-				refused = -1
+
+			batch := l.pickSlotSharerBatch(slotOwner)
+			if batch == nil {
+				declinedInARow++
+				continue
 			}
+			l.issueLease(batch, slotOwner.worker, slotSharerSlots)
+			declinedInARow = 0
 		}
 	}
 }
 
-// pickSlotSharerBatch returns a ready or new batch that may run in the slot of the given owner, or nil.
+// pickSlotSharerBatch returns a batch that may run in the slot of the given owner, or nil. If no ready batch can, it
+// cuts a new one.
 func (l *Ledger) pickSlotSharerBatch(slotOwner *lease) *batch {
 	stage := slotOwner.batch.stage
 	if l.checkStageLeasable(stage).Kind != placement.OK {
 		return nil
 	}
+
 	for _, batch := range stage.readyBatches {
 		if l.inLeasableRange(batch) && l.canShareSlot(slotOwner, batch) {
 			return batch
 		}
 	}
+
 	from, to, ok := l.firstFreeRange(stage)
 	if !ok {
 		return nil

@@ -10,32 +10,43 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// These constants set the interval between searches for stragglers, which ranges from minSpeculationInterval to maxSpeculationInterval.
-// Each active lease adds speculationIntervalPerLease to the interval, so that searching takes a bounded fraction of the time.
-const minSpeculationInterval, maxSpeculationInterval, speculationIntervalPerLease = 50 * time.Millisecond, time.Second, 100 * time.Microsecond
+// A straggler is a running batch that would finish much sooner if another worker started it afresh. When slots are
+// free, the ledger reruns the ranges of stragglers on them, and the first result wins. This is speculative execution,
+// as in M. Zaharia et al., Improving MapReduce Performance in Heterogeneous Environments, OSDI 2008.
+//
+// speculateOnStragglers searches periodically. For each worker with a free slot, chooseStraggler finds the batch with
+// the largest gain, and startSpeculativeAttempt frees that batch's range so that it is cut and leased again. The
+// original lease keeps running as a duplicate: a lease that no longer owns its batch, but whose outcome can still win.
 
-// speculationInterval returns the time until the next search for stragglers. It grows with the age of the
-// youngest lease.
-func (l *Ledger) speculationInterval() time.Duration {
-	return min(max(minSpeculationInterval, l.now.Sub(l.lastGrantAt)/8, time.Duration(len(l.leasesByFence))*speculationIntervalPerLease), maxSpeculationInterval)
-}
+const (
+	// minSpeculationInterval and maxSpeculationInterval bound the time between searches for stragglers.
+	minSpeculationInterval = 50 * time.Millisecond
+	maxSpeculationInterval = time.Second
+	// speculationIntervalPerLease scales the interval with the number of leases, so that searching takes a bounded
+	// fraction of the time.
+	speculationIntervalPerLease = 100 * time.Microsecond
+	// speculationIntervalAgeDivisor scales the interval with the age of the youngest lease.
+	speculationIntervalAgeDivisor = 8
+)
 
-// speculateOnStragglers reruns the ranges of stragglers on free slots. The first result wins (speculative execution: M. Zaharia et
-// al., Improving MapReduce Performance in Heterogeneous Environments, OSDI 2008).
+// speculateOnStragglers reruns the ranges of stragglers on free slots, if a search is due.
 func (l *Ledger) speculateOnStragglers() {
 	if l.cfg.SpeculationFactor == 0 || l.now < l.nextSpeculationAt || len(l.leasesByFence) == 0 {
 		return
 	}
 	l.nextSpeculationAt = l.now.Add(l.speculationInterval())
 	l.scheduleTick(l.nextSpeculationAt)
+
 	stages := l.speculatingStages()
-	slots := 0
+	fleetSlots := 0
 	for worker := range l.loadsByWorker {
-		slots += worker.Slots
+		fleetSlots += worker.Slots
 	}
-	for _, availability := range []workers.Availability{workers.Idle, workers.HasFreeSlot, workers.IdleWithGPU, workers.HasFreeSlotWithGPU} {
+
+	// Visit all workers that have a free slot, beginning with the idle ones.
+	for availability := workers.Idle; availability < workers.QueueOnly; availability++ {
 		for worker := range l.fleet.WithAvailability(availability) {
-			batch := l.chooseStraggler(worker, stages, slots)
+			batch := l.chooseStraggler(worker, stages, fleetSlots)
 			if batch == nil {
 				// Stop searching: if this worker finds no straggler, the other workers probably won't either.
 				break
@@ -44,6 +55,8 @@ func (l *Ledger) speculateOnStragglers() {
 			l.fleet.MoveToBack(worker)
 		}
 	}
+
+	// After a suspension, leases only appear to be slow, because their progress reports are still unread.
 	if !l.hasJustResumed() {
 		for _, stage := range stages {
 			l.cancelStalledDuplicates(stage)
@@ -51,6 +64,13 @@ func (l *Ledger) speculateOnStragglers() {
 		}
 	}
 	l.grantLeases()
+}
+
+// speculationInterval returns the time until the next search for stragglers.
+func (l *Ledger) speculationInterval() time.Duration {
+	byAge := l.now.Sub(l.lastGrantAt) / speculationIntervalAgeDivisor
+	byLeaseCount := time.Duration(len(l.leasesByFence)) * speculationIntervalPerLease
+	return min(max(minSpeculationInterval, byAge, byLeaseCount), maxSpeculationInterval)
 }
 
 // allowsSpeculation reports whether the stage's batches may get speculative attempts, so that a batch runs twice at the
@@ -75,38 +95,41 @@ func (l *Ledger) speculatingStages() (stages []*stage) {
 	return stages
 }
 
-// cancelStalledDuplicates cancels the original attempt of a straggler whose range is being rerun in parts. It does so if
-// that attempt makes no progress and its slot is needed. The slot is needed if no slot is free, or if a batch
-// waits for that whole worker.
+// cancelStalledDuplicates cancels the original attempt of a straggler whose range is being rerun in parts. It does so
+// if that attempt makes no progress and its slot is needed. The slot is needed if no slot is free, or if a batch waits
+// for that whole worker.
 func (l *Ledger) cancelStalledDuplicates(stage *stage) {
 	for _, lease := range slices.Clone(stage.duplicateLeases) {
-		needed := l.fleet.FreeSlots == 0 || l.loadsByWorker[lease.worker].isBeingEmptied()
-		if needed && l.now.Sub(lease.lastProgressAt) > 2*l.cfg.NoProgressTimeout {
+		isSlotNeeded := l.fleet.FreeSlots == 0 || l.loadsByWorker[lease.worker].isBeingEmptied()
+		isStalled := l.now.Sub(lease.lastProgressAt) > 2*l.cfg.NoProgressTimeout
+		if isSlotNeeded && isStalled {
 			l.endLease(lease, endSuperseded, "the batch was split, and its parts need the slot")
 		}
 	}
 }
 
-// startSpeculativeAttempt starts a speculative attempt at a running batch. The original lease continues, but the batch's range
-// becomes free and is cut again. The given worker gets the first part.
+// startSpeculativeAttempt starts a speculative attempt at a running batch. The original lease continues, but the
+// batch's range becomes free and is cut again. The given worker gets the first part.
 func (l *Ledger) startSpeculativeAttempt(batch *batch, worker *workers.Worker) {
 	stage := batch.stage
-	// Mark the range so that it is not speculated on twice. An oversized batch is exempt, because its parts may straggle
-	// too.
+	// Mark the range so that it is not speculated on twice. An oversized batch is exempt, because its parts may
+	// straggle too.
 	if !l.isBatchOversized(batch, worker, batch.estimateExcludingLink(worker)) {
 		stage.speculatedRanges.Add(batch.from, batch.to)
 	}
+
 	l.convertLeaseToDuplicate(batch)
 	batch.setPhase(batchDropped)
 	stage.freePositions.Add(batch.from, batch.to)
+
 	next := l.batchSizedForWorker(stage, worker, batch.from, batch.to)
 	l.grantBatch(l.addBatch(stage, next.from, next.to), worker)
 	l.needsFleetPass = true
 	l.requeueJob(stage.job)
 }
 
-// convertLeaseToDuplicate separates a running lease from its batch, and turns the lease into a duplicate. The lease's outcome
-// still counts if it is the first to arrive for the range.
+// convertLeaseToDuplicate separates a running lease from its batch, and turns the lease into a duplicate. The lease's
+// outcome still counts if it is the first to arrive for the range.
 func (l *Ledger) convertLeaseToDuplicate(batch *batch) {
 	batch.lease.isDuplicate = true
 	batch.lease.recordLostCalls()
@@ -122,8 +145,8 @@ func (l *Ledger) timeWithoutProgress(lease *lease) time.Duration {
 	return l.now.Sub(lease.lastProgressAt)
 }
 
-// chooseStraggler returns the running batch for which a speculative attempt on a worker would save the most time. It returns nil
-// if no batch is worth it, or if there are already too many duplicate leases.
+// chooseStraggler returns the running batch for which a speculative attempt on a worker would save the most time. It
+// returns nil if no batch is worth it, or if there are already too many duplicate leases.
 func (l *Ledger) chooseStraggler(worker *workers.Worker, stages []*stage, fleetSlots int) (best *batch) {
 	duplicateCount := 0
 	maxSaved := time.Duration(0)
@@ -132,14 +155,15 @@ func (l *Ledger) chooseStraggler(worker *workers.Worker, stages []*stage, fleetS
 			continue
 		}
 		duplicateCount += len(stage.duplicateLeases)
-		for i := range stage.batches.List {
-			batch := stage.batches.List[i].Value
+		for _, span := range stage.batches.List {
+			batch := span.Value
 			if saved := l.timeSavedBySpeculation(batch, worker); saved > maxSaved {
 				best = batch
 				maxSaved = saved
 			}
 		}
 	}
+
 	if duplicateCount >= max(1, fleetSlots/speculativeSlotsDivisor) {
 		return nil
 	}
@@ -160,49 +184,55 @@ func (b *batch) maySpeculate() bool {
 	// A sender is never run speculatively, because two senders would keep locking each other out of the sink.
 	case stage.role == roleSendToSink:
 		return false
-	// A batch that has failed or crashed before is probably slow because of its data, so another worker wouldn't
-	// help.
+	// A batch that has failed or crashed before is probably slow because of its data, so another worker wouldn't help.
 	case b.firstFailedAt > 0 || b.needsIsolation:
 		return false
 	}
 	return !b.stage.speculatedRanges.Overlaps(b.from, b.to)
 }
 
-// timeSavedBySpeculation returns how much sooner a running batch would finish if the given worker ran it from the start. It returns
-// 0 if the gain is too small.
+// timeSavedBySpeculation returns how much sooner a running batch would finish if the given worker ran it from the
+// start. It returns 0 if the gain is too small.
 func (l *Ledger) timeSavedBySpeculation(batch *batch, worker *workers.Worker) time.Duration {
 	lease := batch.lease
 	if !batch.maySpeculate() || lease.worker == worker {
 		return 0
 	}
-	if age := lease.ageExcludingLinkWait(l.now); batch.kind == model.KindPlan && age > l.cfg.NoProgressTimeout && l.checkPlacement(batch, worker).Kind == placement.OK {
-		// Planning has no expected duration, so use the lease's age as the gain.
+
+	// Planning has no expected duration, so use the lease's age as the gain once it seems stuck.
+	age := lease.ageExcludingLinkWait(l.now)
+	isStuckPlanning := batch.kind == model.KindPlan && age > l.cfg.NoProgressTimeout
+	if isStuckPlanning && l.checkPlacement(batch, worker).Kind == placement.OK {
 		return age
 	}
 	if batch.kind != model.KindProcess {
 		return 0
 	}
-	left := l.estimatedRemainingTime(lease)
-	fromStart := batch.estimateExcludingLink(worker)
-	// There is no estimate for the batch, so compare the two workers by their relative speeds.
-	if fromStart == 0 {
-		left = lease.ageExcludingLinkWait(l.now)
-		fromStart = time.Duration(float64(left) * max(lease.worker.RelativeSpeed, 0.01) / worker.RelativeSpeed)
+
+	remaining := l.estimatedRemainingTime(lease)
+	rerunTime := batch.estimateExcludingLink(worker)
+	if rerunTime == 0 {
+		// There is no estimate for the batch, so compare the two workers by their relative speeds.
+		const minRelativeSpeed = 0.01
+		remaining = age
+		rerunTime = time.Duration(float64(age) * max(lease.worker.RelativeSpeed, minRelativeSpeed) / worker.RelativeSpeed)
 	}
-	if l.isBatchOversized(batch, worker, fromStart) {
+	if l.isBatchOversized(batch, worker, rerunTime) {
 		// The batch would be cut into parts, one for each free slot.
-		fromStart /= time.Duration(1 + l.fleet.FreeSlots)
+		rerunTime /= time.Duration(1 + l.fleet.FreeSlots)
 	}
 	// Add the link time, because a new attempt would have to fetch the input again.
-	fromStart += batch.estimatedDuration(worker) - batch.estimateExcludingLink(worker)
-	if left < minSpeculationInterval || float64(left) < l.cfg.SpeculationFactor*float64(fromStart) || l.checkPlacement(batch, worker).Kind != placement.OK {
+	rerunTime += batch.estimatedDuration(worker) - batch.estimateExcludingLink(worker)
+
+	isGainTooSmall := remaining < minSpeculationInterval || float64(remaining) < l.cfg.SpeculationFactor*float64(rerunTime)
+	if isGainTooSmall || l.checkPlacement(batch, worker).Kind != placement.OK {
 		return 0
 	}
-	return left - fromStart
+	return remaining - rerunTime
 }
 
-// isBatchOversized reports whether a batch is oversized: with the speed that is known by now, its range would be cut into
-// several batches.
+// isBatchOversized reports whether a batch is oversized: with the speed that is known by now, its range would be cut
+// into several batches.
 func (l *Ledger) isBatchOversized(batch *batch, worker *workers.Worker, duration time.Duration) bool {
 	if duration < 2*l.cfg.BatchSizing.TargetDuration || !batch.processesRecords() || !batch.stage.canCutAtAnyRecord() {
 		return false
@@ -211,18 +241,22 @@ func (l *Ledger) isBatchOversized(batch *batch, worker *workers.Worker, duration
 	return end-batch.from < (batch.to-batch.from)/2
 }
 
-// estimatedRemainingTime estimates a lease's remaining time, excluding link time. It makes one estimate from the lease's
-// progress and one from the stage's pace, and takes the longer, because programs read ahead. A lease that is
-// overdue or makes no progress is expected to take as long again as it has already run.
+// estimatedRemainingTime estimates a lease's remaining time, excluding link time.
 func (l *Ledger) estimatedRemainingTime(lease *lease) time.Duration {
 	age := lease.ageExcludingLinkWait(l.now)
-	expected := lease.batch.estimateExcludingLink(lease.worker)
-	if size := l.inputBytes(lease.batch); lease.lastProgress.GetBytes() > 0 && lease.lastProgress.GetBytes() < size {
-		whole := time.Duration(float64(lease.ageAtLastProgress) * float64(size) / float64(lease.lastProgress.GetBytes()))
-		return max(whole-age, expected-age, age-lease.ageAtLastProgress-2*lease.worker.HeartbeatInterval)
+	bySpeed := lease.batch.estimateExcludingLink(lease.worker) - age
+
+	// Progress can be too optimistic, because programs read ahead, so take the longest estimate. A lease that has
+	// stalled is expected to stall for as long again.
+	bytesRead, totalBytes := lease.lastProgress.GetBytes(), l.inputBytes(lease.batch)
+	if bytesRead > 0 && bytesRead < totalBytes {
+		byProgress := time.Duration(float64(lease.ageAtLastProgress)*float64(totalBytes)/float64(bytesRead)) - age
+		stalledFor := age - lease.ageAtLastProgress - 2*lease.worker.HeartbeatInterval
+		return max(byProgress, bySpeed, stalledFor)
 	}
-	if expected > age {
-		return expected - age
+
+	if bySpeed > 0 {
+		return bySpeed
 	}
-	return age
+	return age // an overdue lease is expected to take as long again as it has already run
 }

@@ -7,6 +7,9 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
+// Each stage measures how fast workers process its input. The resulting estimates determine the size of new batches,
+// which batches may be queued at a busy worker, and which running batches count as stragglers.
+
 // speedEstimate is the speed of workers in a stage, in positions per second. It excludes the time spent waiting for a
 // network link. It is 0 while unknown.
 type speedEstimate struct {
@@ -15,47 +18,54 @@ type speedEstimate struct {
 	byWorker               map[model.WorkerID]float64
 }
 
-// speedSmoothingWeight is the weight of a new measurement in the moving average of a pace.
+// speedSmoothingWeight is the weight of a new measurement in the moving average of a speed.
 const speedSmoothingWeight = 0.3
 
-func (e *speedEstimate) recordMeasurement(worker *workers.Worker, positions model.Position, took, onLink model.Duration) {
-	measured := float64(positions) / max(took.Seconds(), 1e-6)
-	link := onLink.Seconds() / float64(max(positions, 1))
+// recordMeasurement updates the moving averages of the stage and the worker with a finished batch.
+func (e *speedEstimate) recordMeasurement(worker *workers.Worker, positions model.Position, computeTime, linkWait model.Duration) {
+	const minSeconds = 1e-6 // avoids dividing by zero
+	measured := float64(positions) / max(computeTime.Seconds(), minSeconds)
+	linkSeconds := linkWait.Seconds() / float64(max(positions, 1))
+
+	if isFirst := e.byWorker == nil; isFirst {
+		e.byWorker = map[model.WorkerID]float64{}
+		e.linkSecondsPerPosition = linkSeconds
+	}
+	e.linkSecondsPerPosition += speedSmoothingWeight * (linkSeconds - e.linkSecondsPerPosition)
+
 	smooth := func(old float64) float64 {
 		if old == 0 {
 			return measured
 		}
 		return old + speedSmoothingWeight*(measured-old)
 	}
-	if e.byWorker == nil {
-		e.byWorker = map[model.WorkerID]float64{}
-		e.linkSecondsPerPosition = link
-	}
-	e.linkSecondsPerPosition += speedSmoothingWeight * (link - e.linkSecondsPerPosition)
-	e.meanPositionsPerSecond, e.byWorker[worker.ID] = smooth(e.meanPositionsPerSecond), smooth(e.byWorker[worker.ID])
+	e.meanPositionsPerSecond = smooth(e.meanPositionsPerSecond)
+	e.byWorker[worker.ID] = smooth(e.byWorker[worker.ID])
 	worker.RelativeSpeed += speedSmoothingWeight * (measured/e.meanPositionsPerSecond - worker.RelativeSpeed)
 }
 
-// setInitialEstimate estimates the pace from a previous leader's totals or a running batch's progress.
+// setInitialEstimate estimates the speed from a previous leader's totals or a running batch's progress.
 func (e *speedEstimate) setInitialEstimate(positions float64, took time.Duration) {
 	if positions > 0 && took > 0 {
 		e.meanPositionsPerSecond = positions / took.Seconds()
 	}
 }
 
-// seedSpeedFromProgress guesses a stage's pace from a running batch, if there is no measurement yet.
+// seedSpeedFromProgress guesses a stage's speed from a running batch, if there is no measurement yet.
 func (l *Ledger) seedSpeedFromProgress(lease *lease) {
 	batch := lease.batch
 	if batch.kind != model.KindProcess || batch.stage.speed.meanPositionsPerSecond > 0 {
 		return
 	}
-	if size := l.inputBytes(batch); lease.lastProgress.GetBytes() < size {
-		batch.stage.speed.setInitialEstimate(float64(batch.to-batch.from)*float64(lease.lastProgress.GetBytes())/float64(size), lease.ageAtLastProgress)
+	bytesRead, totalBytes := lease.lastProgress.GetBytes(), l.inputBytes(batch)
+	if bytesRead < totalBytes {
+		positionsRead := float64(batch.to-batch.from) * float64(bytesRead) / float64(totalBytes)
+		batch.stage.speed.setInitialEstimate(positionsRead, lease.ageAtLastProgress)
 	}
 }
 
-// forWorker returns a worker's pace in the stage. If the worker has no measurement yet, it returns the stage's mean pace,
-// scaled by the worker's relative speed.
+// forWorker returns a worker's speed in the stage. If the worker has no measurement yet, it returns the stage's mean
+// speed, scaled by the worker's relative speed.
 func (e *speedEstimate) forWorker(worker *workers.Worker) float64 {
 	if own := e.byWorker[worker.ID]; own > 0 {
 		return own
@@ -63,7 +73,7 @@ func (e *speedEstimate) forWorker(worker *workers.Worker) float64 {
 	return e.meanPositionsPerSecond * worker.RelativeSpeed
 }
 
-// forWorkerWithLink returns a worker's pace, including the time spent on a network link.
+// forWorkerWithLink returns a worker's speed, including the time spent on a network link.
 func (e *speedEstimate) forWorkerWithLink(worker *workers.Worker) float64 {
 	own := e.forWorker(worker)
 	return own / (1 + own*e.linkSecondsPerPosition)
@@ -74,16 +84,18 @@ func (b *batch) estimatedDuration(worker *workers.Worker) model.Duration {
 	return b.durationAtSpeed(b.stage.speed.forWorkerWithLink(worker))
 }
 
-// estimateExcludingLink is like estimate, but excludes the time spent waiting for a network link.
+// estimateExcludingLink is like estimatedDuration, but excludes the time spent waiting for a network link.
 func (b *batch) estimateExcludingLink(worker *workers.Worker) model.Duration {
 	return b.durationAtSpeed(b.stage.speed.forWorker(worker))
 }
 
-// durationAtSpeed returns the batch's duration at a pace, or 0 if it is unknown.
+// durationAtSpeed returns the batch's duration at a speed, up to an hour, or 0 if it is unknown.
 func (b *batch) durationAtSpeed(speed float64) model.Duration {
-	// The pace applies only to the stage's normal batches, not to executors or to searches for a bad record.
+	// The speed applies only to the stage's normal batches, not to executors or to searches for a bad record.
 	if speed == 0 || b.kind != b.stage.batchKind() {
 		return 0
 	}
-	return model.Duration(min(float64(b.to-b.from)/speed, 3600) * 1e9)
+	const maxSeconds = 3600
+	seconds := min(float64(b.to-b.from)/speed, maxSeconds)
+	return model.Duration(seconds * float64(time.Second))
 }

@@ -15,70 +15,91 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// handleSuccessfulOutcome records a successful attempt. For a lease of KindBisect, it instead splits the batch at the cuts that
-// the worker has found.
+// This file handles a success that handleOutcome has accepted:
+//
+//  1. handleSuccessfulOutcome ends the lease, and updates the job's slot time and speed estimates.
+//  2. logRangeDoneAndAdvance cancels all other attempts at the range, and logs the RangeDone fact.
+//  3. advanceJob acts on the new state, for example by opening the next stages or releasing the ended job.
+//
+// The lease is nil if the outcome arrives after its lease has ended, or if this leader never knew the lease.
+
+// handleSuccessfulOutcome records a successful attempt. A bisection finishes no range; it splits its batch instead.
 func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, outcome *workpb.Outcome) {
-	r := model.RangeFromProto(outcome.Range)
-	job := l.liveJobs[r.Job]
-	stage := job.openStageAt(r.Stage)
-	took := outcome.Elapsed.AsDuration()
+	done := model.RangeFromProto(outcome.Range)
+	job := l.liveJobs[done.Job]
+	stage := job.openStageAt(done.Stage)
+
+	slotTime := outcome.Elapsed.AsDuration()
+	linkSlotTime := linkWaitTime(outcome.LinkWait)
 	if lease != nil {
 		l.endLease(lease, endReported, "")
-		took = lease.slotTime(took)
+		slotTime = lease.slotTime(slotTime)
+		linkSlotTime = lease.slotTime(linkSlotTime)
 		if lease.passesSlotsToDriver() {
 			l.reserveSlotsForDriver(lease)
 		}
 	}
+
 	// Don't replan in a retry that only adds rows, because the new stages would read all input again.
 	replans := outcome.Kind == model.KindProcess && stage.plan.Replans && !job.IsRetryingIncrementally()
 	if outcome.Kind != model.KindPlan && !replans {
 		outcome.Plan = nil
 	}
+
 	if reason := job.fatalOutcomeReason(outcome); reason != "" {
-		fault := &facts.JobFailure{Class: model.ClassFatal, Reason: reason, ReasonNotes: note.Add(nil, job.checkBadRecordLimit(outcome)), Detail: outcome.Failure}
-		if lease != nil {
-			lease.batch.fillFailureDetails(fault)
+		failure := &facts.JobFailure{
+			Class:       model.ClassFatal,
+			Reason:      reason,
+			ReasonNotes: note.Add(nil, job.checkBadRecordLimit(outcome)),
+			Detail:      outcome.Failure,
 		}
-		l.endJob(job, state.PhaseFailed, fault)
+		if lease != nil {
+			lease.batch.fillFailureDetails(failure)
+		}
+		l.endJob(job, state.PhaseFailed, failure)
 		return
 	}
+
 	if outcome.Kind == model.KindPlan {
 		l.takeOverBookmark(job)
 	}
 	switch outcome.Kind {
 	case model.KindBisect:
-		job.unloggedSlotTime.Bisected += took
+		job.unloggedSlotTime.Bisected += slotTime
 		if lease != nil {
 			l.handleBisectOutcome(lease.batch, outcome)
 		}
 		return
 	case model.KindDeadLetter:
-		job.unloggedSlotTime.Bisected += took
+		job.unloggedSlotTime.Bisected += slotTime
 	default:
-		onLink := linkWaitTime(outcome.LinkWait)
-		if lease != nil {
-			onLink = lease.slotTime(onLink)
-		}
-		job.unloggedSlotTime.Useful = job.unloggedSlotTime.Useful + took - onLink
-		job.unloggedSlotTime.LinkWait += onLink
+		job.unloggedSlotTime.Useful += slotTime - linkSlotTime
+		job.unloggedSlotTime.LinkWait += linkSlotTime
 		l.recordSuccessfulAttempt(stage, lease, worker, outcome)
 	}
+
 	l.logRangeDoneAndAdvance(stage, worker, outcome)
 }
 
-// recordSuccessfulAttempt updates the speed estimates after a successful attempt, and closes the stage's circuit breaker.
+// recordSuccessfulAttempt updates the speed estimates after a successful attempt, and closes the stage's circuit
+// breaker.
 func (l *Ledger) recordSuccessfulAttempt(stage *stage, lease *lease, worker *workers.Worker, outcome *workpb.Outcome) {
 	if lease != nil {
-		stage.speed.recordMeasurement(worker, model.Position(outcome.Range.To-outcome.Range.From), elapsedExcludingOverhead(outcome), linkWaitTime(outcome.LinkWait))
+		from, to := model.Position(outcome.Range.From), model.Position(outcome.Range.To)
+		computeTime := elapsedExcludingOverhead(outcome)
+		stage.speed.recordMeasurement(worker, to-from, computeTime, linkWaitTime(outcome.LinkWait))
+
 		stage.bottleneckMeter.RecordOutcomeTimes(outcome)
 		l.recordShuffleFetch(stage, worker, outcome.LinkWait)
-		stage.bottleneckMeter.RecordFinishedBatch(lease.toBottleneckBatch(
-			model.Position(outcome.Range.To), outcome.Counters.GetRecordsIn(), max(elapsedExcludingOverhead(outcome)-outcome.RetryTime.AsDuration(), 0),
-		))
-		stage.totalWorkTime += elapsedExcludingLoading(outcome)
-		stage.totalSharedLinkWait += min(sharedLinkWaitTime(outcome.LinkWait), elapsedExcludingLoading(outcome))
+		timeWithoutRetries := max(computeTime-outcome.RetryTime.AsDuration(), 0)
+		stage.bottleneckMeter.RecordFinishedBatch(lease.toBottleneckBatch(to, outcome.Counters.GetRecordsIn(), timeWithoutRetries))
+
+		workTime := elapsedExcludingLoading(outcome)
+		stage.totalWorkTime += workTime
+		stage.totalSharedLinkWait += min(sharedLinkWaitTime(outcome.LinkWait), workTime)
 		l.recordBatchCost(stage, lease, outcome)
 	}
+
 	l.fleet.RecordSuccess(worker)
 	l.updateBlameOnSuccess(stage, lease, worker, outcome)
 	stage.lastSuccessAt = l.now
@@ -89,49 +110,66 @@ func (l *Ledger) recordSuccessfulAttempt(stage *stage, lease *lease, worker *wor
 // logRangeDoneAndAdvance logs the range of a successful attempt, and advances its job.
 func (l *Ledger) logRangeDoneAndAdvance(stage *stage, worker *workers.Worker, outcome *workpb.Outcome) {
 	job := stage.job
-	r := model.RangeFromProto(outcome.Range)
+	done := model.RangeFromProto(outcome.Range)
+
 	// Fail the job without recording the range as done, so that a retry fails in the same way.
 	if cause := stage.checkQueryColumns(outcome); cause != nil {
-		l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassFatal, Reason: cause.Text, ReasonNotes: []*pb.Note{cause}})
+		failure := &facts.JobFailure{Class: model.ClassFatal, Reason: cause.Text, ReasonNotes: []*pb.Note{cause}}
+		l.endJob(job, state.PhaseFailed, failure)
 		return
 	}
-	l.cancelRange(stage, r.From, r.To, "the batch is done")
-	stage.freePositions.Subtract(r.From, r.To)
-	fact := &facts.RangeDone{
-		At: int64(l.now), Kind: outcome.Kind, Range: outcome.Range, Output: outcome.Output, Counters: stage.consumeRepeatedRecords(outcome), Elapsed: outcome.Elapsed, Plan: outcome.Plan,
-		DeadLetters: outcome.DeadLetters, CallRetries: outcome.CallRetries, IsLast: outcome.IsLast && (stage.role == roleStream || model.RepeatStep(stage.plan) != nil),
-	}
+
+	l.cancelRange(stage, done.From, done.To, "the batch is done")
+	stage.freePositions.Subtract(done.From, done.To)
+
+	// Drop the outputs that this one replaces: a stream's earlier checkpoints, or the inputs of a merge.
 	if stage.role == roleStream {
-		l.dropOutputs(stage.durable.DoneRanges.List, 0, r.From)
+		l.dropOutputs(stage.durable.DoneRanges.List, 0, done.From)
 	}
 	if stage.dropsMergedInputs() {
-		l.dropOutputs(stage.durable.DoneRanges.List, r.From, r.To)
+		l.dropOutputs(stage.durable.DoneRanges.List, done.From, done.To)
+	}
+
+	fact := &facts.RangeDone{
+		At:          int64(l.now),
+		Kind:        outcome.Kind,
+		Range:       outcome.Range,
+		Output:      outcome.Output,
+		Counters:    stage.consumeRepeatedRecords(outcome),
+		Elapsed:     outcome.Elapsed,
+		Plan:        outcome.Plan,
+		DeadLetters: outcome.DeadLetters,
+		CallRetries: outcome.CallRetries,
+		IsLast:      outcome.IsLast && (stage.role == roleStream || model.RepeatStep(stage.plan) != nil),
 	}
 	// Log the slot time about once a second, and also if this may be the job's last fact, which must include all
 	// remaining slot time.
-	if l.now.Sub(job.slotTimeLoggedAt) >= time.Second || stage.mayCompleteWithRange(r) {
+	if l.now.Sub(job.slotTimeLoggedAt) >= time.Second || stage.mayCompleteWithRange(done) {
 		fact.SlotTime = l.takeUnloggedSlotTime(job)
 	}
 	if outcome.Class == model.ClassDoneWithSkips {
 		fact.BadRecordReport = outcome.Failure
 	}
-	if fault := stage.checkFailedInvocations(outcome); fault != nil {
-		fact.JobEnd = l.newJobEndedFact(job, state.PhaseFailed, fault)
+	if failure := stage.checkFailedInvocations(outcome); failure != nil {
+		fact.JobEnd = l.newJobEndedFact(job, state.PhaseFailed, failure)
 	}
 	l.recordDoneInHistory(stage, worker.ID, outcome)
 	l.logFact(fact)
+
 	l.claimCopyAndRepair(job, outcome)
 	l.dropLosingCopies(job)
+
+	// A stream's next batch resumes from this checkpoint. No lease from an earlier leader can therefore still be
+	// valid, so stop withholding positions for such leases.
 	if stage.role == roleStream {
-		stage.requiredFacts = l.state.FactCount // the next batch depends on this one's output
-		// For the same reason, no lease from an earlier leader can still be valid, so stop waiting for such
-		// leases.
+		stage.requiredFacts = l.state.FactCount
 		stage.withheldUpTo = 0
-		if r.From == 0 {
+		if isFirstCheckpoint := done.From == 0; isFirstCheckpoint {
 			l.cancelReplacedStreams(job)
 			l.dropContinuedStreams(job)
 		}
 	}
+
 	l.spillDeadLetters(job)
 	l.advanceJob(job, stage, outcome)
 }
@@ -144,13 +182,14 @@ func (s *stage) mayCompleteWithRange(r model.Range) bool {
 // hasRowLimit reports whether the stage ends once it has enough records for a LIMIT.
 func (s *stage) hasRowLimit() bool { return s.plan != nil && s.plan.PrefixLimit != nil }
 
-// cancelReplacedStreams is called when a new stream has taken over from an old stream. It cancels the old stream, and all
-// earlier jobs in the same chain of replacements.
+// cancelReplacedStreams is called when a new stream has taken over from an old stream. It cancels the old stream, and
+// all earlier jobs in the same chain of replacements.
 func (l *Ledger) cancelReplacedStreams(replacement *job) {
 	for _, id := range slices.Sorted(maps.Keys(l.liveJobs)) {
 		old := l.liveJobs[id]
 		if id < replacement.ID && isInReplacementChain(old.Job, replacement.Settings) {
-			l.endJob(old, state.PhaseCancelled, &facts.JobFailure{Class: model.ClassCancelled, Reason: "another job has taken its place"})
+			failure := &facts.JobFailure{Class: model.ClassCancelled, Reason: "another job has taken its place"}
+			l.endJob(old, state.PhaseCancelled, failure)
 		}
 	}
 }
@@ -159,16 +198,17 @@ func (l *Ledger) cancelReplacedStreams(replacement *job) {
 // the next stages, or closes the job.
 func (l *Ledger) advanceJob(job *job, stage *stage, outcome *workpb.Outcome) {
 	l.notifyJobChanged(job.ID)
-	durable := stage.durable
 	l.spillGroupIfFull(stage, model.Position(outcome.Range.From))
 	l.dropUnneededOutputs(job)
 	if consumer := stage.consumerStage(); consumer != nil {
 		l.feedConsumerStage(stage, consumer)
 	}
+
 	switch {
 	case job.Phase.HasEnded():
 		l.releaseEndedJob(job)
 		return
+
 	// Other merges of this round are still unfinished, so the next stage can't open yet.
 	case stage.role == roleMerge && len(stage.batches.List) > 0:
 		// A merge granted by an earlier leader may have replaced an inline group that was being spilled. Restart the
@@ -177,17 +217,21 @@ func (l *Ledger) advanceJob(job *job, stage *stage, outcome *workpb.Outcome) {
 			delete(stage.spillsInProgress, model.Range{Stage: stage.index, From: model.Position(outcome.Range.From)})
 			l.spillOversizedInputs(stage)
 		}
-	case stage.role == roleMerge || durable.IsComplete():
+
+	case stage.role == roleMerge || stage.durable.IsComplete():
 		ended := job.stagesEndingWith(stage)
 		for _, endedStage := range ended {
 			l.cancelRange(endedStage, 0, endOfInput, "the records before it are enough")
 		}
 		l.updateOpenStages(job, ended...)
 		l.needsFleetPass = true
+
 	case stage.shouldFailEarly():
-		detail := fmt.Sprintf(" among the first %d, so the job stopped early%s", earlyStopFailedInvocations, stage.formatMaxBadAdvice("--max-bad 100% runs all"))
+		advice := stage.formatMaxBadAdvice("--max-bad 100% runs all")
+		detail := fmt.Sprintf(" among the first %d, so the job stopped early%s", earlyStopFailedInvocations, advice)
 		l.endJob(job, state.PhaseFailed, stage.newInvocationsFailure(note.NoInvocationSucceeded.New("detail", detail)))
 		return
+
 	default:
 		l.sampleWantedSlots(job)
 		if outcome.Kind != model.KindDeadLetter {
@@ -197,6 +241,7 @@ func (l *Ledger) advanceJob(job *job, stage *stage, outcome *workpb.Outcome) {
 		l.unparkNeededBatch(stage)
 		l.resolveSuspectBatches(stage)
 	}
+
 	for _, other := range job.openStages {
 		// The suspect batches of another stage in the pipeline may have been waiting for this outcome.
 		if other.inPipeline() && !job.Phase.HasEnded() {

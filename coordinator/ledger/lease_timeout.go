@@ -11,24 +11,29 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// attemptTimeout returns the time limit for an attempt at a batch, or 0 for none. The operator's limit doesn't apply to
-// commits. Nor does it apply to streams, which wait for their input.
+// An attempt's time limit comes from its job's --timeout and from the operator's configuration. The limit is sent with
+// the lease, and the worker enforces it. The ledger intervenes only if the worker fails to do so.
+
+// attemptTimeout returns the time limit for an attempt at a batch, or 0 for none.
 func (l *Ledger) attemptTimeout(batch *batch) time.Duration {
-	// Sending has no time limit, because its duration grows with the result. The sink has its own limit for each
-	// epoch.
-	if batch.stage.role == roleSendToSink {
+	stage := batch.stage
+	// Sending has no time limit, because its duration grows with the result. The sink has its own limit for each epoch.
+	if stage.role == roleSendToSink {
 		return 0
 	}
-	limit := batch.stage.limits.GetTimeout().AsDuration()
-	// Here the job's timeout applies to each call, so the batch as a whole has no limit.
-	if batch.stage.callPlan().GetTimed() || batch.stage.job.Settings.IsStream {
+
+	limit := stage.limits.GetTimeout().AsDuration()
+	if appliesPerCall := stage.callPlan().GetTimed() || stage.job.Settings.IsStream; appliesPerCall {
 		limit = 0
 	}
-	if batch.stage.isUnbounded() || batch.stage.commitsOutput() {
+
+	// The operator's limits apply neither to commits nor to streams, which wait for their input.
+	if stage.isUnbounded() || stage.commitsOutput() {
 		return limit
 	}
+
 	if batch.kind == model.KindPlan {
-		if limit > 0 && batch.stage.job.IsIncremental() {
+		if limit > 0 && stage.job.IsIncremental() {
 			limit += protocol.SettleTime // the planner may wait for the end of a file's last line
 		}
 		limit = cmp.Or(limit, l.cfg.PlanTimeout)
@@ -50,11 +55,23 @@ func (l *Ledger) endTimedOutLeases(worker *workers.Worker) {
 	if l.hasJustResumed() {
 		return
 	}
-	overdue := func(lease *lease) bool {
-		return lease.hasSlot && lease.timeout > 0 && l.now > lease.startedAt.Add(lease.timeout).Add(lease.timeout).Add(l.cfg.Fleet.LeaseDuration+processExitAllowance)
+
+	grace := l.cfg.Fleet.LeaseDuration + processExitAllowance
+	isOverdue := func(lease *lease) bool {
+		if !lease.hasSlot || lease.timeout <= 0 {
+			return false
+		}
+		// Add saturates, whereas doubling a very long timeout could overflow.
+		return l.now > lease.startedAt.Add(lease.timeout).Add(lease.timeout).Add(grace)
 	}
+
+	// Ending one lease may end others, so search again each time.
 	load := l.loadsByWorker[worker]
-	for i := slices.IndexFunc(load.leases, overdue); i >= 0; i = slices.IndexFunc(load.leases, overdue) {
+	for {
+		i := slices.IndexFunc(load.leases, isOverdue)
+		if i < 0 {
+			return
+		}
 		lease := load.leases[i]
 		l.endLease(lease, endTimedOut, fmt.Sprintf("the batch did not stop at its time limit of %v (--timeout)", lease.timeout))
 	}

@@ -13,6 +13,11 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
+// This file contains the state machine's entry points. New builds a ledger from the durable state when a term begins,
+// and Step then consumes one event at a time. The code that a step calls performs no I/O. Instead it adds to the step's
+// Decision through logFact, emit and emitWhenDurable, and the shell, which is the code around the ledger, carries that
+// out.
+
 // Ledger is a leader's state: the durable State and the volatile scheduling state.
 type Ledger struct {
 	cfg               Config
@@ -23,7 +28,7 @@ type Ledger struct {
 	seed              uint64
 	resumedAt         model.Time    // when the leader last resumed after a suspension
 	totalIdleSlotTime time.Duration // the total idle time of all slots
-	nextRecallAt      model.Time    // when waiting leases may next be recalled
+	nextRecallAt      model.Time    // when queued leases may next be recalled
 	nextSpeculationAt model.Time    // the time of the next search for stragglers
 
 	fleet             *workers.Fleet
@@ -33,19 +38,20 @@ type Ledger struct {
 	needsFleetPass    bool              // a batch may have become available to any worker
 	awaitedWorkers    map[model.WorkerID]bool
 	graceEndsAt       model.Time // when the wait for the previous leader's workers ends
-	// inheritedStarts lists the attempts whose start an earlier leader has logged. It is kept until the grace period ends.
+	// inheritedStarts lists the attempts whose start an earlier leader has logged. It is kept until the grace period
+	// ends.
 	inheritedStarts []*facts.RangeStarted
 	pools           []*pool // sorted by compareLeastSpecialized
 	// sampleWorkers holds the most recently attached worker for each set of labels, oldest first.
 	sampleWorkers []*workers.Worker
 	deadWorkers   deadWorkerList
 
-	liveJobs            map[model.JobID]*job // live jobs
-	endedJobHistories   []endedJobHistory    // the latest ended jobs, the oldest first
+	liveJobs            map[model.JobID]*job
+	endedJobHistories   []endedJobHistory // the latest ended jobs, the oldest first
 	usersByName         map[string]*user
 	groupsByKey         map[string]*workerGroup
 	waitingShares       []*fairShare         // shares with queued jobs
-	jobOrderScratchHeap sliceHeap[*job]      // scratch space for the method turns
+	jobOrderScratchHeap sliceHeap[*job]      // scratch space for queuedJobsForWorker
 	jobsWithFailures    map[model.JobID]bool // the live jobs that have had a failure; see fail_blame.go
 	leasesByFence       map[model.Fence]*lease
 	slotSharingStages   []*stage // the stages whose leases share their slots with slot sharers
@@ -77,7 +83,7 @@ type Decision struct {
 	Orders []Order
 	// Facts must be appended to the log, in order. They are already applied to the ledger's state.
 	Facts []state.Fact
-	// DeferredOrders orders are carried out when the facts of this step and all earlier steps are durable.
+	// DeferredOrders are carried out when the facts of this step and all earlier steps are durable.
 	DeferredOrders []Order
 	// Response is set if the event was a request. The shell builds its reply at once, and sends it
 	// when the deferred orders are carried out.
@@ -92,9 +98,15 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 	if term <= s.CurrentTerm() {
 		panic(fmt.Sprintf("ledger: term %d is not higher than %d", term, s.CurrentTerm()))
 	}
+
 	at := termStartTime(s, wall)
 	l := &Ledger{
-		cfg: cfg, state: s, logID: log, term: term, now: at, nextJobExpiryAt: model.Never,
+		cfg:              cfg,
+		state:            s,
+		logID:            log,
+		term:             term,
+		now:              at,
+		nextJobExpiryAt:  model.Never,
 		fleet:            workers.NewFleet(cfg.Fleet),
 		loadsByWorker:    map[*workers.Worker]*workerLoad{},
 		awaitedWorkers:   map[model.WorkerID]bool{},
@@ -103,20 +115,25 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 		usersByName:      map[string]*user{},
 		leasesByFence:    map[model.Fence]*lease{},
 		bottlenecksByJob: map[model.JobID]bottleneck.Findings{},
-		groupsByKey:      map[string]*workerGroup{}, jobsWithFailures: map[model.JobID]bool{}, jobMemory: newJobMemoryUsage(0), readerCountByJob: map[model.JobID]int{},
+		groupsByKey:      map[string]*workerGroup{},
+		jobsWithFailures: map[model.JobID]bool{},
+		jobMemory:        newJobMemoryUsage(0),
+		readerCountByJob: map[model.JobID]int{},
 	}
 	l.timers.less = timer.firesBefore
 	l.jobOrderScratchHeap.less = l.isServedBefore
-	for _, id := range s.KnownWorkers {
-		// Don't wait for the previous leader's workers. In a local run, they ended along with the previous
-		// process.
-		if cfg.InProcessWorker {
-			break
+
+	// The previous leader's workers may still hold leases, so expect them to reconnect. In a local run, however, they
+	// ended along with the previous process.
+	if !cfg.InProcessWorker {
+		for _, id := range s.KnownWorkers {
+			l.fleet.ExpectReconnect(id, at)
+			l.awaitedWorkers[id] = true
+			l.scheduleWorkerCheck(l.fleet.Get(id))
 		}
-		l.fleet.ExpectReconnect(id, at)
-		l.awaitedWorkers[id] = true
-		l.scheduleWorkerCheck(l.fleet.Get(id))
 	}
+
+	// Rebuild the volatile state of the jobs.
 	for _, job := range s.Jobs {
 		if job.Phase.HasEnded() {
 			l.scheduleJobExpiry(l.defaultJobExpiry(job))
@@ -132,8 +149,11 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 	if len(l.awaitedWorkers) > 0 {
 		l.setTimer(l.graceEndsAt, l.endFailoverGrace)
 	}
+
 	// Record this fact only after the existing jobs are started, so that their leases don't depend on it.
 	l.logFact(&facts.TermBegan{Term: uint64(term)})
+
+	// Clean up what can't have survived the previous leader.
 	l.closeInheritedReaders()
 	if cfg.InProcessWorker {
 		for _, id := range slices.Sorted(maps.Keys(l.liveJobs)) {
@@ -143,6 +163,7 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 	if len(l.awaitedWorkers) == 0 {
 		l.interruptUnreportedStarts()
 	}
+
 	l.initialDecision = l.decision
 	l.decision = Decision{}
 	return l
@@ -174,6 +195,7 @@ func (l *Ledger) Step(at model.Time, seed uint64, e Event) Decision {
 	return l.decision
 }
 
+// beginStep starts a new Decision, and advances the ledger's time.
 func (l *Ledger) beginStep(at model.Time, seed uint64) {
 	clear(l.decision.Orders)
 	clear(l.decision.DeferredOrders)
@@ -185,11 +207,14 @@ func (l *Ledger) beginStep(at model.Time, seed uint64) {
 	}
 	l.initialDecision = Decision{}
 	l.lastNotifiedJob = 0
+
 	// A step that comes much later than its timer means that the leader was suspended. Use max because a timer may
 	// be set in the past.
-	if wake := max(l.timers.nextFireTime(), l.now); l.cfg.SuspensionThreshold > 0 && at.Sub(wake) > l.cfg.SuspensionThreshold {
+	dueAt := max(l.timers.nextFireTime(), l.now)
+	if l.cfg.SuspensionThreshold > 0 && at.Sub(dueAt) > l.cfg.SuspensionThreshold {
 		l.resumedAt = at // the workers' heartbeats are still unread, so extend their leases
 	}
+
 	// Never move the time backwards. A new leader's clock may be behind the previous leader's clock.
 	if at > l.now {
 		l.totalIdleSlotTime += at.Sub(l.now) * time.Duration(l.fleet.FreeSlots)
@@ -213,7 +238,10 @@ func (l *Ledger) logFact(f state.Fact) {
 	l.addFactToCounters(f)
 }
 
+// emit adds an order that the shell carries out at once.
 func (l *Ledger) emit(o Order) { l.decision.Orders = append(l.decision.Orders, o) }
+
+// emitWhenDurable adds an order that the shell delays until the facts of this step and all earlier steps are durable.
 func (l *Ledger) emitWhenDurable(o Order) {
 	l.decision.DeferredOrders = append(l.decision.DeferredOrders, o)
 }
@@ -227,10 +255,11 @@ func (l *Ledger) setResponse(id model.JobID, code ResponseCode) {
 func (l *Ledger) notifyJobChanged(id model.JobID) {
 	if l.lastNotifiedJob != id {
 		l.lastNotifiedJob = id
-		l.emitWhenDurable(NotifyJobChanged{id})
+		l.emitWhenDurable(NotifyJobChanged{Job: id})
 	}
 }
 
+// handleEvent passes an event to its handler. A response that concerns no job has the job ID 0.
 func (l *Ledger) handleEvent(e Event) {
 	switch e := e.(type) {
 	case JobSubmitted:
@@ -261,6 +290,7 @@ func (l *Ledger) handleEvent(e Event) {
 		l.handleResultSent(e)
 	case ResultConsumed:
 		l.handleResultConsumed(e)
+
 	case OutputSpilled:
 		l.handleOutputSpilled(e)
 	case NameBanned:
@@ -275,6 +305,7 @@ func (l *Ledger) handleEvent(e Event) {
 		l.handlePoolScaled(e)
 	case WorkerDrainRequested:
 		l.handleWorkerDrainRequested(e)
+
 	case WorkerAttached:
 		l.handleWorkerAttached(e)
 	case SessionLost:
@@ -295,11 +326,13 @@ func (l *Ledger) handleEvent(e Event) {
 		l.handleOutputsMigrated(e)
 	case WorkerDrainStarted:
 		l.handleWorkerDrainStarted(e)
+
 	case WallClockRead:
 		l.handleWallClockRead(e)
 	case StoreFilled:
 		l.markStoreFull()
 	case Ticked:
+		// Step has already fired the timers.
 	default:
 		panic(fmt.Sprintf("ledger: unknown event %T", e))
 	}

@@ -12,8 +12,8 @@ type Order any
 
 // Orders for workers. Each applies only to the session that it names.
 type (
-	// AcceptSession accepts a worker's new session. Keep lists the worker's leases that continue, and Drop lists the
-	// leases that must stop. Acknowledgements and grants follow as separate orders.
+	// AcceptSession accepts a worker's new session. LeasesToKeep lists the worker's leases that continue, and
+	// LeasesToDrop lists the leases that must stop. Acknowledgements and grants follow as separate orders.
 	AcceptSession struct {
 		Worker                           model.WorkerID
 		Session                          model.SessionID
@@ -34,9 +34,9 @@ type (
 		Session  model.SessionID
 		Sequence uint64
 	}
-	// Grant gives a lease to a worker. It may be sent once the number of durable facts has reached After, which is
-	// usually true already. The shell may set the lease's top-level fields and its signature. The messages nested in
-	// the lease are shared, and must not be changed.
+	// Grant gives a lease to a worker. It may be sent once the number of durable facts has reached AfterDurableFacts,
+	// which is usually true already. The shell may set the lease's top-level fields and its signature. The messages
+	// nested in the lease are shared, and must not be changed.
 	Grant struct {
 		Worker            model.WorkerID
 		Session           model.SessionID
@@ -51,8 +51,8 @@ type (
 		OnlyIfQueued bool
 		Reason       string
 	}
-	// AcknowledgeOutcome lets a worker forget an outcome. If Refused is not empty, the outcome doesn't count and its
-	// output is unused.
+	// AcknowledgeOutcome lets a worker forget an outcome. If RefusalReason is not empty, the outcome doesn't count and
+	// its output is unused.
 	AcknowledgeOutcome struct {
 		Worker        model.WorkerID
 		Session       model.SessionID
@@ -68,7 +68,7 @@ type (
 		Calls   int
 	}
 	// MigrateOutputs asks a worker to move a job's outputs from its own disk to the store. The worker answers with
-	// [Migrated].
+	// [OutputsMigrated].
 	MigrateOutputs struct {
 		Worker  model.WorkerID
 		Session model.SessionID
@@ -76,8 +76,8 @@ type (
 		// ReportedBy is the worker that could not reach Worker.
 		ReportedBy model.WorkerID
 	}
-	// RepairOutput asks a worker to upload an output whose other copy is lost. It needs no answer, because the worker keeps
-	// trying, and the order is repeated in each of its sessions.
+	// RepairOutput asks a worker to upload an output whose other copy is lost. It needs no answer, because the worker
+	// keeps trying, and the order is repeated in each of its sessions.
 	RepairOutput struct {
 		Worker  model.WorkerID
 		Session model.SessionID
@@ -106,35 +106,6 @@ type (
 	}
 )
 
-// Response is the ledger's answer to the event of a client or an operator.
-type Response struct {
-	Code ResponseCode
-	// Job is the job named in the request. For a submission, it is the new job, or the existing job with the same
-	// key.
-	Job model.JobID
-	// AlreadyExisted is true if a job with the submission's key already existed.
-	AlreadyExisted bool
-}
-
-// ResponseCode says what the client can do next.
-type ResponseCode uint8
-
-// The codes.
-const (
-	ResponseOK                ResponseCode = iota // the request succeeded
-	ResponseJobNotFound                           // there is no such job
-	ResponseJobForgotten                          // the key's job was forgotten
-	ResponseJobEnded                              // the job has ended
-	ResponseLimitReached                          // a limit is reached: try again later
-	ResponseJobRunning                            // the job has not ended
-	ResponseNothingToRetry                        // the job has nothing to retry
-	ResponseMemoryFull                            // live and kept jobs take too much memory
-	ResponseMovingFiles                           // the job's files are being put in place
-	ResponseTooManyPinnedJobs                     // too many jobs set their own keep time
-	ResponseJobSuperseded                         // a later job has written the job's output
-	ResponseBookmarkInUse                         // Answer.Job is live, and uses the same bookmark
-)
-
 // Orders for the store, and for workers that keep data of a job.
 type (
 	// SpillOutputs asks the shell to write small outputs to one object. The shell answers with [OutputSpilled].
@@ -149,20 +120,21 @@ type (
 	}
 	// DropObjects deletes single objects.
 	DropObjects struct{ Objects []string }
-	// DropLocalOutputs tells a worker to delete outputs that it holds on its disk. If the order is lost, the outputs stay
-	// there until their job ends.
+	// DropLocalOutputs tells a worker to delete outputs that it holds on its disk. If the order is lost, the outputs
+	// stay there until their job ends.
 	DropLocalOutputs struct {
 		Worker  model.WorkerID
 		Objects []string
 	}
-	// DropShuffleCopy is like DropLocalOutputs, for a partner's copy of the output of an attempt that can no longer win.
+	// DropShuffleCopy is like DropLocalOutputs, for a partner's copy of the output of an attempt that can no longer
+	// win.
 	DropShuffleCopy struct {
 		Worker model.WorkerID
 		Range  model.Range
 		Fence  model.Fence
 	}
-	// AnnounceStageEnded announces the end of a stage whose processes stay loaded between batches. Workers then stop those
-	// processes.
+	// AnnounceStageEnded announces the end of a stage whose processes stay loaded between batches. Workers then stop
+	// those processes.
 	AnnounceStageEnded struct {
 		Job   model.JobID
 		Stage int
@@ -171,9 +143,37 @@ type (
 	AnnounceJobEnded struct {
 		Job   model.JobID
 		Phase state.Phase
-		// DropOutputs: all outputs of the job can be deleted.
+		// DropOutputs is set if all outputs of the job can be deleted.
 		DropOutputs bool
 	}
 	// AnnounceJobForgotten announces that an ended job and its result are no longer kept.
 	AnnounceJobForgotten struct{ Job model.JobID }
+)
+
+// Response is the ledger's answer to the event of a client or an operator.
+type Response struct {
+	Code ResponseCode
+	// Job is the job named in the request. For a submission, it is the new job, or the existing job with the same key.
+	Job model.JobID
+	// AlreadyExisted is true if a job with the submission's key already existed.
+	AlreadyExisted bool
+}
+
+// ResponseCode says what the client can do next.
+type ResponseCode uint8
+
+// The response codes.
+const (
+	ResponseOK                ResponseCode = iota // the request succeeded
+	ResponseJobNotFound                           // there is no such job
+	ResponseJobForgotten                          // the key's job was forgotten
+	ResponseJobEnded                              // the job has ended
+	ResponseLimitReached                          // a limit is reached: try again later
+	ResponseJobRunning                            // the job has not ended
+	ResponseNothingToRetry                        // the job has nothing to retry
+	ResponseMemoryFull                            // live and kept jobs take too much memory
+	ResponseMovingFiles                           // the job's files are being put in place
+	ResponseTooManyPinnedJobs                     // too many jobs set their own retention
+	ResponseJobSuperseded                         // a later job has written the job's output
+	ResponseBookmarkInUse                         // Response.Job is live, and uses the same bookmark
 )

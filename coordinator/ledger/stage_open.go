@@ -72,16 +72,16 @@ func (l *Ledger) cancelAllBatches(job *job, reason string) {
 
 // offerToJob returns the job's next batch for a worker, from the first open stage that has one. The search also ends
 // at a stage that has work but needs a free slot for it, so that a later stage doesn't overtake that stage.
-func (l *Ledger) offerToJob(job *job, worker *workers.Worker) (batch *batch, needsFreeSlot bool) {
+func (l *Ledger) offerToJob(job *job, worker *workers.Worker) (*batch, offerResult) {
 	for _, stage := range l.stagesInOfferOrder(job, worker) {
 		if !stage.isSchedulable {
 			continue
 		}
-		if batch, needsFreeSlot = l.offerToWarmStageFirst(stage, worker); batch != nil || needsFreeSlot {
-			break
+		if batch, result := l.offerToWarmStageFirst(stage, worker); result != offerDeclined {
+			return batch, result
 		}
 	}
-	return batch, needsFreeSlot
+	return nil, offerDeclined
 }
 
 // stagesInOfferOrder returns a job's open stages in the order in which they are offered a worker's slot. In a pipeline,

@@ -38,8 +38,6 @@ const (
 	minQueryBatchRecords = 1024
 	// maxSizeEstimate caps an estimated size, so that converting it to an integer can't overflow.
 	maxSizeEstimate = 1 << 60
-	// noStartablePosition precedes every position, and so prevents a stage from starting any batch.
-	noStartablePosition model.Position = -1
 )
 
 // pipelineState is the in-memory state of a stage in a pipeline.

@@ -7,8 +7,10 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
-// timer calls a function at a given time. Timers can't be cancelled, so the function checks whether it is still
-// needed.
+// The ledger has no clock, so its timers are only entries in a heap. Each Step first runs the timers that are due, and
+// finally returns the time of the earliest remaining timer, by which the shell must call Step again.
+
+// timer calls a function at a given time. Timers can't be cancelled, so the function checks whether it is still needed.
 type timer struct {
 	firesAt  model.Time
 	seq      uint64      // orders timers with the same time
@@ -28,32 +30,34 @@ type timerHeap struct {
 }
 
 // nextFireTime returns the time of the earliest timer.
-func (t *timerHeap) nextFireTime() model.Time {
-	if len(t.items) == 0 {
+func (h *timerHeap) nextFireTime() model.Time {
+	if len(h.items) == 0 {
 		return model.Never
 	}
-	return t.items[0].firesAt
+	return h.items[0].firesAt
 }
 
-func (t *timerHeap) add(x timer) {
-	if x.firesAt != model.Never {
-		t.lastSeq++
-		x.seq = t.lastSeq
-		heap.Push(t, x)
+// add inserts a timer, unless it would never fire.
+func (h *timerHeap) add(t timer) {
+	if t.firesAt != model.Never {
+		h.lastSeq++
+		t.seq = h.lastSeq
+		heap.Push(h, t)
 	}
 }
 
 // fireTimers runs the timers that are due.
 func (l *Ledger) fireTimers() {
 	for l.timers.nextFireTime() <= l.now {
-		if x := heap.Pop(&l.timers).(timer); !l.isTimerOrphaned(x) {
-			x.callback()
+		due := heap.Pop(&l.timers).(timer)
+		if !l.isTimerOrphaned(due) {
+			due.callback()
 		}
 	}
 }
 
 // isTimerOrphaned reports whether a timer's job has ended.
-func (l *Ledger) isTimerOrphaned(x timer) bool { return x.job != 0 && l.liveJobs[x.job] == nil }
+func (l *Ledger) isTimerOrphaned(t timer) bool { return t.job != 0 && l.liveJobs[t.job] == nil }
 
 // setTimer sets a timer. The callback runs in the first step at or after the given time, before that step's event
 // is handled.
@@ -61,7 +65,7 @@ func (l *Ledger) setTimer(when model.Time, callback func()) {
 	l.timers.add(timer{firesAt: when, callback: callback})
 }
 
-// setJobTimer is like schedule, but the callback gets the job, and is skipped if the job has ended by then. The
+// setJobTimer is like setTimer, but the callback gets the job, and is skipped if the job has ended by then. The
 // timer holds only the job's ID, so it doesn't keep the job in memory.
 func (l *Ledger) setJobTimer(job *job, when model.Time, callback func(*job)) {
 	id := job.ID
@@ -71,17 +75,17 @@ func (l *Ledger) setJobTimer(job *job, when model.Time, callback func(*job)) {
 // scheduleTick requests a step at the given time.
 func (l *Ledger) scheduleTick(when model.Time) { l.setTimer(when, func() {}) }
 
-// maybeSweepOrphanedTimers is called when a job ends. Occasionally it removes all timers of ended jobs, because such timers may
-// not be due for years.
+// maybeSweepOrphanedTimers is called when a job ends. Occasionally it removes all timers of ended jobs, because such
+// timers may not be due for years.
 func (l *Ledger) maybeSweepOrphanedTimers() {
 	// A sweep visits every timer, so wait until its cost is at most this many timers per ended job.
 	const timersPerJob = 8
-	t := &l.timers
-	t.jobsEndedSinceSweep++
-	if t.jobsEndedSinceSweep*timersPerJob < len(t.items) {
+	h := &l.timers
+	h.jobsEndedSinceSweep++
+	if h.jobsEndedSinceSweep*timersPerJob < len(h.items) {
 		return
 	}
-	t.jobsEndedSinceSweep = 0
-	t.items = slices.DeleteFunc(t.items, l.isTimerOrphaned)
-	heap.Init(t)
+	h.jobsEndedSinceSweep = 0
+	h.items = slices.DeleteFunc(h.items, l.isTimerOrphaned)
+	heap.Init(h)
 }

@@ -88,7 +88,7 @@ func (s *stage) mayEvictIdleProcesses() bool {
 
 // offerToWarmStageFirst is like offerToStage, but first serves a stage whose idle process on the worker is still within
 // its time slice.
-func (l *Ledger) offerToWarmStageFirst(stage *stage, worker *workers.Worker) (batch *batch, needsFreeSlot bool) {
+func (l *Ledger) offerToWarmStageFirst(stage *stage, worker *workers.Worker) (*batch, offerResult) {
 	if !stage.mayEvictIdleProcesses() || stage.role == roleStream {
 		return l.offerToStage(stage, worker)
 	}
@@ -97,7 +97,7 @@ func (l *Ledger) offerToWarmStageFirst(stage *stage, worker *workers.Worker) (ba
 	isOfOtherWarmStage := func(lease *lease) bool { return lease.batch.stage != stage && lease.batch.stage.needs.Warm > 0 }
 	if worker.Availability() == workers.QueueOnly && slices.ContainsFunc(load.leases, isOfOtherWarmStage) {
 		// Don't queue a lease at the worker, because it would take whichever slot becomes free.
-		return nil, true
+		return nil, offerNeedsFreeSlot
 	}
 
 	for _, p := range load.idleProcesses {
@@ -105,7 +105,7 @@ func (l *Ledger) offerToWarmStageFirst(stage *stage, worker *workers.Worker) (ba
 		isProtected := l.now < p.timeSliceEndsAt && p.stage.job.Settings.Priority >= stage.job.Settings.Priority
 		if isProtected && !isSiblingStage {
 			if next, _ := l.offerToStage(p.stage, worker); next != nil {
-				return next, false
+				return next, offerAccepted
 			}
 		}
 	}

@@ -107,11 +107,11 @@ func (s *State) applyJobFact(f Fact) error {
 	case *facts.JobReopened:
 		return s.updateJob(f.Job, func(job *Job) error { job.RequiredFacts = s.FactCount; return job.applyJobReopened(f) })
 	case *facts.JobProgressDropped:
-		return s.updateJob(f.Job, (*Job).applyJobDropped)
+		return s.updateJob(f.Job, (*Job).applyProgressDropped)
 	case *facts.JobRestarted:
 		return s.updateLiveJob(f.Job, func(job *Job) error { return job.applyJobRestarted(f, s.FactCount+1) })
 	case *facts.OutputsPacked:
-		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.applyRangePacked(f) })
+		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.applyOutputsPacked(f) })
 	case *facts.ResultRead:
 		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.applyResultRead(f) })
 	case *facts.HasReadersSet:

@@ -170,7 +170,7 @@ func (s *State) FindJobToContinue(settings *facts.JobSettings) *Job {
 	return nil
 }
 
-func (job *Job) applyJobDropped() error {
+func (job *Job) applyProgressDropped() error {
 	if !job.IsResumable {
 		return fmt.Errorf("job %d is dropped, and has kept nothing", job.ID)
 	}

@@ -494,7 +494,7 @@ func (job *Job) applyRangeSplit(f *facts.RangeSplit) error {
 // DeadLetterStage is the stage number under which dead letters are stored.
 const DeadLetterStage = output.LetterStage
 
-func (job *Job) applyRangePacked(f *facts.OutputsPacked) error {
+func (job *Job) applyOutputsPacked(f *facts.OutputsPacked) error {
 	x, err := job.findInlineGroup(model.RangeFromProto(f.Range))
 	if x != nil {
 		o := model.ShallowCopy(x.Value)

@@ -19,6 +19,7 @@ func AddCounters(sum, c *pb.Counters) *pb.Counters {
 	if sum == nil {
 		sum = &pb.Counters{}
 	}
+
 	sum.RecordsIn += c.RecordsIn
 	sum.BytesIn += c.BytesIn
 	sum.RecordsOut += c.RecordsOut
@@ -28,15 +29,16 @@ func AddCounters(sum, c *pb.Counters) *pb.Counters {
 	sum.FilesOut += c.FilesOut
 	AddCustomCounters(sum, c.Custom)
 	sum.Notes = note.Gather(sum.Notes, c.Notes...)
-	if sum.RecordsIn|sum.BytesIn|sum.RecordsOut|sum.BytesOut|sum.RecordsSkipped|sum.RecordsRepeated|sum.FilesOut == 0 &&
-		len(sum.Custom)+len(sum.Notes) == 0 {
+
+	allBits := sum.RecordsIn | sum.BytesIn | sum.RecordsOut | sum.BytesOut | sum.RecordsSkipped | sum.RecordsRepeated | sum.FilesOut
+	if allBits == 0 && len(sum.Custom) == 0 && len(sum.Notes) == 0 {
 		return nil
 	}
 	return sum
 }
 
-// SubtractCounters returns the counters a minus b. It doesn't subtract custom counters, but copies them from a. It modifies
-// neither argument.
+// SubtractCounters returns the counters a minus b. It doesn't subtract custom counters, but copies them from a. It
+// modifies neither argument.
 func SubtractCounters(a, b *pb.Counters) *pb.Counters {
 	return AddCounters(proto.CloneOf(a), &pb.Counters{
 		RecordsIn: -b.GetRecordsIn(), BytesIn: -b.GetBytesIn(), RecordsOut: -b.GetRecordsOut(), BytesOut: -b.GetBytesOut(),
@@ -44,7 +46,8 @@ func SubtractCounters(a, b *pb.Counters) *pb.Counters {
 	})
 }
 
-// AddCustomCounters adds custom counters to sum. Once sum has protocol.MaxCounters different names, it ignores new names.
+// AddCustomCounters adds custom counters to sum. Once sum has protocol.MaxCounters different names, it ignores new
+// names.
 func AddCustomCounters(sum *pb.Counters, custom map[string]int64) {
 	var added []string
 	for name, n := range custom {
@@ -54,6 +57,7 @@ func AddCustomCounters(sum *pb.Counters, custom map[string]int64) {
 			added = append(added, name)
 		}
 	}
+
 	if sum.Custom == nil && len(added) > 0 {
 		sum.Custom = map[string]int64{}
 	}
@@ -72,26 +76,25 @@ func SlotTimeFromProto(m *pb.SlotTime) SlotTime {
 		return SlotTime{}
 	}
 	return SlotTime{
-		m.Useful.AsDuration(),
-		m.Retried.AsDuration(),
-		m.Bisected.AsDuration(),
-		m.Speculated.AsDuration(),
-		m.Refused.AsDuration(),
-		m.Idle.AsDuration(),
-		m.Link.AsDuration(),
+		Useful:     m.Useful.AsDuration(),
+		Retried:    m.Retried.AsDuration(),
+		Bisected:   m.Bisected.AsDuration(),
+		Speculated: m.Speculated.AsDuration(),
+		Discarded:  m.Refused.AsDuration(),
+		Idle:       m.Idle.AsDuration(),
+		LinkWait:   m.Link.AsDuration(),
 	}
 }
 
 // Proto converts t to a new protobuf message.
 func (t SlotTime) Proto() *pb.SlotTime {
-	d := durationpb.New
 	return &pb.SlotTime{
-		Useful:     d(t.Useful),
-		Retried:    d(t.Retried),
-		Bisected:   d(t.Bisected),
-		Speculated: d(t.Speculated),
-		Refused:    d(t.Discarded),
-		Idle:       d(t.Idle),
+		Useful:     durationpb.New(t.Useful),
+		Retried:    durationpb.New(t.Retried),
+		Bisected:   durationpb.New(t.Bisected),
+		Speculated: durationpb.New(t.Speculated),
+		Refused:    durationpb.New(t.Discarded),
+		Idle:       durationpb.New(t.Idle),
 		Link:       DurationOrNil(t.LinkWait),
 	}
 }

@@ -9,8 +9,8 @@ import (
 // Duration is a span of time.
 type Duration = time.Duration
 
-// DurationOrNil converts a time limit or a delay to a protobuf duration. It returns nil for 0, which means no limit or no
-// delay.
+// DurationOrNil converts a time limit or a delay to a protobuf duration. It returns nil for 0, which means no limit or
+// no delay.
 func DurationOrNil(d Duration) *durationpb.Duration {
 	if d == 0 {
 		return nil

@@ -8,6 +8,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// An iteration is a loop over the stages from First to Last of a workpb.RepeatStep, and each pass is a round. A round
+// reads its input from the stage Before, and leaves its result in the stage After. Stages are numbered from 1.
+
 // RepeatStep returns a stage's repeat step, which ends a round of an iteration. It returns nil if the stage has
 // none.
 func RepeatStep(s *workpb.StagePlan) *workpb.RepeatStep {
@@ -34,9 +37,11 @@ func validateIteration(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 	if r == nil {
 		return nil
 	}
+
 	first := int64(r.First)
 	last := int64(r.Last)
-	switch inOrder := inRange(int64(r.Before), 1, first-1) && inRange(int64(r.After), first, last-1); {
+	inOrder := inRange(int64(r.Before), 1, first-1) && inRange(int64(r.After), first, last-1)
+	switch {
 	case !inOrder || last != int64(n):
 		return errors.New("ends a round whose stages are out of order")
 	case !s.Replans || slices.ContainsFunc(p.Stages[r.Before-1:n-1], (*workpb.StagePlan).GetReplans):

@@ -50,15 +50,14 @@ const (
 // IsSuccess reports whether an outcome class means success, so that the ledger may accept the attempt's output.
 func IsSuccess(c OutcomeClass) bool { return c == ClassDone || c == ClassDoneWithSkips }
 
-// IsWorkerSpecificFailure reports whether a class of failure is the worker's problem, and says nothing about the batch. This is
-// the case if the worker lacks the input or the program.
+// IsWorkerSpecificFailure reports whether a class of failure is the worker's problem, and says nothing about the batch.
+// This is the case if the worker lacks the input or the program.
 func IsWorkerSpecificFailure(c OutcomeClass) bool {
 	return c == ClassInputMissing || c == ClassIneligible
 }
 
-// ShouldReplaceFailure reports whether a new failure should replace the failure that is recorded for a batch. The argument
-// kept is the class of the recorded failure. The argument usesAttempt says whether the new failure uses up an attempt.
-// Such a failure replaces a recorded failure that was only the worker's problem (see IsWorkerSpecificFailure).
+// ShouldReplaceFailure reports whether a new failure should replace the one that is recorded for a batch. It should if
+// the new failure uses up an attempt, and the recorded one was only the worker's problem.
 func ShouldReplaceFailure(recorded OutcomeClass, usesAttempt bool) bool {
 	return usesAttempt && IsWorkerSpecificFailure(recorded)
 }
@@ -73,7 +72,7 @@ type Fence struct {
 
 // FenceFromProto converts a message to a Fence. It returns the zero value for nil.
 func FenceFromProto(m *workpb.Fence) Fence {
-	return Fence{LogID(m.GetLogId()), Term(m.GetTerm()), m.GetLeaseNumber(), m.GetRequiredFacts()}
+	return Fence{LogID: LogID(m.GetLogId()), Term: Term(m.GetTerm()), LeaseNumber: m.GetLeaseNumber(), RequiredFacts: m.GetRequiredFacts()}
 }
 
 // Proto converts f to a new protobuf message.
@@ -91,7 +90,7 @@ type Range struct {
 
 // RangeFromProto converts a message to a Range. It returns the zero value for nil.
 func RangeFromProto(m *pb.Range) Range {
-	return Range{JobID(m.GetJob()), int(m.GetStage()), Position(m.GetFrom()), Position(m.GetTo())}
+	return Range{Job: JobID(m.GetJob()), Stage: int(m.GetStage()), From: Position(m.GetFrom()), To: Position(m.GetTo())}
 }
 
 // Proto converts r to a new protobuf message.
@@ -100,7 +99,7 @@ func (r Range) Proto() *pb.Range {
 }
 
 // RetainedRange returns the part of a lease's range that its worker still processes. The worker has given back all
-// positions starting at returnedFrom. If returnedFrom is not inside the range, Kept returns the whole range.
+// positions starting at returnedFrom. If returnedFrom is not inside the range, RetainedRange returns the whole range.
 func RetainedRange(r *pb.Range, returnedFrom int64) *pb.Range {
 	if returnedFrom <= r.GetFrom() || returnedFrom >= r.GetTo() {
 		return r

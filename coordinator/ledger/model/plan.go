@@ -39,7 +39,7 @@ func ShallowCopy[M proto.Message](m M) M {
 func MustMarshal(m proto.Message) []byte {
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
-		panic(fmt.Sprintf("plan: encode %T: %v", m, err)) // can't happen: decoding has checked the UTF-8
+		panic(fmt.Sprintf("model: encode %T: %v", m, err)) // can't happen: decoding has checked the UTF-8
 	}
 	return b
 }
@@ -59,29 +59,51 @@ func Fragments(p *workpb.Plan) iter.Seq2[int, *workpb.Fragment] {
 		return slices.All(p.Fragments)
 	}
 	return func(yield func(int, *workpb.Fragment) bool) {
-		rest := p.FileList.Layout
-		valid := true
-		next := func() int64 {
-			value, n := binary.Uvarint(rest)
-			rest = rest[max(n, 0):]
-			valid = valid && n > 0
-			return int64(value)
-		}
+		layout := layoutReader{rest: p.FileList.Layout}
 		f := &workpb.Fragment{Unit: p.FileList.Unit}
-		for i := 0; len(rest) > 0; i++ {
-			f.Extent, f.SizeBytes = next(), next()
-			flags := next()
-			f.Whole = flags&1 != 0
-			f.Cuts = f.Cuts[:0]
-			for at := int64(0); valid && int64(len(f.Cuts)) < flags>>1; {
-				at += next()
-				f.Cuts, valid = append(f.Cuts, at), valid && len(f.Cuts) < jobspec.MaxBatches
-			}
-			if !valid || !yield(i, f) {
+		for i := 0; len(layout.rest) > 0; i++ {
+			layout.readFragment(f)
+			if layout.isMalformed || !yield(i, f) {
 				return
 			}
 		}
 	}
+}
+
+// layoutReader decodes the layout of a file list, which is a sequence of varints. Each fragment has its extent, its
+// size, a header, and then the distance of each cut point from the previous one. The header's lowest bit is
+// Fragment.Whole, and its other bits are the number of cut points.
+type layoutReader struct {
+	rest        []byte
+	isMalformed bool
+}
+
+// readFragment overwrites f with the next fragment.
+func (r *layoutReader) readFragment(f *workpb.Fragment) {
+	f.Extent = r.readVarint()
+	f.SizeBytes = r.readVarint()
+	header := r.readVarint()
+	f.Whole = header&1 != 0
+	cutCount := header >> 1
+
+	f.Cuts = f.Cuts[:0]
+	for at := int64(0); !r.isMalformed && int64(len(f.Cuts)) < cutCount; {
+		at += r.readVarint()
+		f.Cuts = append(f.Cuts, at)
+		if len(f.Cuts) > jobspec.MaxBatches {
+			r.isMalformed = true
+		}
+	}
+}
+
+func (r *layoutReader) readVarint() int64 {
+	value, n := binary.Uvarint(r.rest)
+	if n <= 0 {
+		r.isMalformed = true
+		return 0
+	}
+	r.rest = r.rest[n:]
+	return int64(value)
 }
 
 // WithoutCutPoints returns a fragment without its list of cuts. Workers and clients receive fragments in this form.

@@ -9,6 +9,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file answers questions about the stages of a plan. A scanning stage reads fragments, such as files. Any stage
+// may also have reads, each of which brings it the outputs of earlier stages. Stage numbers begin at 1, so stage n is
+// Plan.Stages[n-1].
+
 // DividesRecords reports whether a read divides its records among the batches, so that each record goes to only one
 // batch.
 func DividesRecords(r *workpb.StageRead) bool { return !r.Mode.IsAll() }
@@ -33,8 +37,8 @@ func ReadsUpstreamRecords(s *workpb.StagePlan) bool {
 	return s.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS
 }
 
-// HasRecordPositions reports whether a stage's positions identify records. Only such a stage can dead-letter a single bad
-// record.
+// HasRecordPositions reports whether a stage's positions identify records. Only such a stage can dead-letter a single
+// bad record.
 func HasRecordPositions(s *workpb.StagePlan) bool { return IsScanStage(s) || ReadsUpstreamRecords(s) }
 
 // IsPartitioned reports whether a stage's positions are partitions. It is false for nil.
@@ -50,8 +54,8 @@ func RunsUserCode(s *workpb.StagePlan) bool {
 	return slices.ContainsFunc(s.Requires, isUserCode)
 }
 
-// ScannedFragmentRange returns the indexes [first, end) of the fragments that a scanning stage reads. The argument count is the
-// number of fragments in the plan. The stage's position 0 is the start of the fragment at index first.
+// ScannedFragmentRange returns the indexes [first, end) of the fragments that a scanning stage reads. fragmentCount is
+// the number of fragments in the plan. The stage's position 0 is the start of the fragment at index first.
 func ScannedFragmentRange(s *workpb.StagePlan, fragmentCount int) (first, end int) {
 	if s.Scan == nil {
 		return 0, fragmentCount
@@ -59,13 +63,16 @@ func ScannedFragmentRange(s *workpb.StagePlan, fragmentCount int) (first, end in
 	return int(s.Scan.First), int(s.Scan.First) + int(s.Scan.Count)
 }
 
-// ScannedFragments yields the fragments that a scanning stage reads. It works like Fragments, except that the stage's first
-// fragment has the index 0.
+// ScannedFragments yields the fragments that a scanning stage reads. It works like Fragments, except that the stage's
+// first fragment has the index 0.
 func ScannedFragments(p *workpb.Plan, s *workpb.StagePlan) iter.Seq2[int, *workpb.Fragment] {
 	first, end := ScannedFragmentRange(s, FragmentCount(p))
 	return func(yield func(int, *workpb.Fragment) bool) {
 		for i, f := range Fragments(p) {
-			if i >= end || i >= first && !yield(i-first, f) {
+			if i < first {
+				continue
+			}
+			if i >= end || !yield(i-first, f) {
 				return
 			}
 		}
@@ -126,11 +133,12 @@ func HaveSameStageGraph(p, q *workpb.Plan) bool {
 // plan.
 func StageLabel(p *workpb.Plan, stage int) string {
 	name := p.Stages[stage-1].Name
-	same := func(s *workpb.StagePlan) bool { return s.Name == name }
-	if _, err := strconv.Atoi(name); err == nil {
+	if _, err := strconv.Atoi(name); err == nil { // a numeric name could be mistaken for the stage's number
 		return strconv.Itoa(stage)
 	}
-	if slices.ContainsFunc(p.Stages[:stage-1], same) || slices.ContainsFunc(p.Stages[stage:], same) {
+
+	hasName := func(s *workpb.StagePlan) bool { return s.Name == name }
+	if slices.ContainsFunc(p.Stages[:stage-1], hasName) || slices.ContainsFunc(p.Stages[stage:], hasName) {
 		return strconv.Itoa(stage) + " (" + name + ")"
 	}
 	return name

@@ -1,7 +1,6 @@
 package model
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -12,8 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// FairShareAllows reports whether a user may take n more units of a resource. The argument most is the resource's capacity,
-// own is the amount that the user already holds, and all is the amount that all users hold together.
+// FairShareAllows reports whether a user may take the requested amount of a resource. userHeld is the amount that the
+// user already holds, and totalHeld is the amount that all users hold together.
 //
 // A user may hold at most as much as would remain free. One greedy user leaves half of the capacity free, and two
 // leave a third, so a newcomer finds room (the dynamic threshold of Choudhury and Hahne, IEEE/ACM Transactions on
@@ -23,17 +22,21 @@ func FairShareAllows(userHeld, totalHeld, requested, capacity int64) bool {
 	return free >= 0 && (userHeld == 0 || userHeld+requested <= free)
 }
 
+// A plan comes from a worker, so the ledger validates it before relying on it. The errors about one stage have no
+// subject, because ValidateStages puts the stage's number and name in front of them.
+
 // Limits of a plan, besides the limits in package api.
 const (
 	maxPositions = 1 << 60
-	// maxReplannedStageBytes limits the total size of a plan's stages, in bytes, if one of them replans. That stage receives
-	// all stages in one message.
+	// maxReplannedStageBytes limits the total size of a plan's stages, in bytes, if one of them replans. That stage
+	// receives all stages in one message.
 	maxReplannedStageBytes = 32 << 20
 	fileListHashBytes      = 32 // the length of a file list's hash
 )
 
-// ValidatePlan validates a plan. It returns the first error from each part of the plan, joined into one error. An invalid
-// plan fails its job. Replaying the log checks each plan again, so a new rule must accept the plans of older versions.
+// ValidatePlan validates a plan. It returns the first error from each part of the plan, joined into one error. An
+// invalid plan fails its job. Replaying the log checks each plan again, so a new rule must accept the plans of older
+// versions.
 func ValidatePlan(p *workpb.Plan) error {
 	var errs []error
 	if n := FragmentCount(p); n > jobspec.MaxFragments {
@@ -51,11 +54,13 @@ func validateFragments(p *workpb.Plan) error {
 		if p.FileList != nil && cuts > jobspec.MaxBatches {
 			return fmt.Errorf("the fragments have more than %d cuts", jobspec.MaxBatches)
 		}
+
 		if !inRange(f.Extent, 1, maxPositions-total) || !inRange(f.SizeBytes, 0, maxPositions) {
 			return fmt.Errorf("fragment %d has extent %d and size %d: an extent is at least 1, and all together at most 2^60",
 				i, f.Extent, f.SizeBytes)
 		}
 		total += f.Extent
+
 		last := int64(0)
 		for _, at := range f.Cuts {
 			if at <= last || at >= f.Extent {
@@ -64,6 +69,7 @@ func validateFragments(p *workpb.Plan) error {
 			last = at
 		}
 	}
+
 	if p.FileList != nil && !isFileListValid(p, count) {
 		return fmt.Errorf("its list of %d files is malformed", p.FileList.Files)
 	}
@@ -76,7 +82,7 @@ func isFileListValid(p *workpb.Plan, files int) bool {
 	return files == FragmentCount(p) && len(p.FileList.Sha256) == fileListHashBytes && len(p.Fragments) == 0
 }
 
-// inRange reports whether least <= n <= most.
+// inRange reports whether lo <= n <= hi.
 func inRange(n, lo, hi int64) bool { return lo <= n && n <= hi }
 
 // ValidateStages returns the first error in a plan's stages.
@@ -84,20 +90,36 @@ func ValidateStages(p *workpb.Plan) error {
 	if n := len(p.Stages); n < 1 || n > jobspec.MaxPlanStages {
 		return fmt.Errorf("the plan has %d stages: 1 to %d are allowed", n, jobspec.MaxPlanStages)
 	}
+
 	replans := false
 	for i, s := range p.Stages {
-		if err := cmp.Or(validateStage(p, i+1, s), validateReads(i+1, s), validateIteration(p, i+1, s), validatePipelineProducer(p, i+1, s)); err != nil {
+		if err := validateStage(p, i+1, s); err != nil {
 			return fmt.Errorf("stage %d (%s) %w", i+1, s.Name, err)
 		}
 		replans = replans || s.Replans
 	}
+
 	if bytes := proto.Size(&workpb.Plan{Stages: p.Stages}); replans && bytes > maxReplannedStageBytes {
 		return fmt.Errorf("the stages have %d bytes: at most %d are allowed if a stage replans", bytes, maxReplannedStageBytes)
 	}
 	return nil
 }
 
+// validateStage returns the first error in s, which is stage n of the plan.
 func validateStage(p *workpb.Plan, n int, s *workpb.StagePlan) error {
+	if err := validateStageSettings(p, n, s); err != nil {
+		return err
+	}
+	if err := validateReads(n, s); err != nil {
+		return err
+	}
+	if err := validateIteration(p, n, s); err != nil {
+		return err
+	}
+	return validatePipelineProducer(p, n, s)
+}
+
+func validateStageSettings(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 	switch first, end := ScannedFragmentRange(s, FragmentCount(p)); {
 	case n == 1 && !IsScanStage(s):
 		return errors.New("reads no fragments: the first stage must")
@@ -127,14 +149,19 @@ func validateStage(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 
 // validatePipelineProducer checks stage n, if it is a producer in a pipeline.
 func validatePipelineProducer(p *workpb.Plan, n int, s *workpb.StagePlan) error {
-	switch {
-	case !s.Feeds:
+	if !s.Feeds {
 		return nil
-	case !HasRecordPositions(s) || s.PrefixLimit != nil || EnclosingIteration(p, n) != nil:
+	}
+	if !HasRecordPositions(s) || s.PrefixLimit != nil || EnclosingIteration(p, n) != nil {
 		return errors.New("feeds the next stage: it must read all of its records, once")
-	case n == len(p.Stages) || !ReadsUpstreamRecords(p.Stages[n]) || !hasForwardedInput(p.Stages[n]):
+	}
+	if n == len(p.Stages) || !ReadsUpstreamRecords(p.Stages[n]) || !hasForwardedInput(p.Stages[n]) {
 		return errors.New("feeds the next stage, which must read records")
-	case !slices.Equal(p.Stages[n].Reads[0].Stages, []uint32{uint32(n)}), p.Stages[n].Commits, !p.Stages[n].Cut.GetRule().IsLate():
+	}
+
+	consumer := p.Stages[n]
+	readsOnlyProducer := slices.Equal(consumer.Reads[0].Stages, []uint32{uint32(n)})
+	if !readsOnlyProducer || consumer.Commits || !consumer.Cut.GetRule().IsLate() {
 		return errors.New("feeds the next stage, which must read only these records, in batches of any size")
 	}
 	return nil
@@ -163,6 +190,7 @@ func validateReads(n int, s *workpb.StagePlan) error {
 		case DividesRecords(r) && IsScanStage(s):
 			return errors.New("reads fragments: each of its batches must read all outputs of other stages")
 		}
+
 		for _, from := range r.Stages {
 			if from < 1 || int(from) >= n {
 				return fmt.Errorf("reads stage %d: it can read only earlier stages", from)

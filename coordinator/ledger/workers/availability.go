@@ -6,16 +6,20 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
+// The fleet keeps one list of workers for each level of availability, so that the ledger finds the next worker for a
+// lease without scanning all workers. After a change that may affect a worker's availability, reindexWorker moves the
+// worker to the right list.
+
 // Availability is how urgently a worker needs a lease.
 type Availability int
 
-// The levels of demand, in the order in which workers are offered leases. Workers with GPUs come after those without,
-// so that their slots stay free for the work that needs them.
+// The levels of availability, in the order in which workers are offered leases. Workers with GPUs come after those
+// without, so that their slots stay free for the work that needs them.
 const (
 	Idle               Availability = iota // the worker has no lease
 	HasFreeSlot                            // the worker has a free slot
 	IdleWithGPU                            // like Idle, for a worker with GPUs
-	HasFreeSlotWithGPU                     // like Spare, for a worker with GPUs
+	HasFreeSlotWithGPU                     // like HasFreeSlot, for a worker with GPUs
 	QueueOnly                              // the worker is busy, but can queue short leases
 	NumAvailabilities
 	Unavailable Availability = -1
@@ -41,8 +45,8 @@ func (worker *Worker) Availability() Availability {
 // IsReady reports whether the worker's state allows new leases.
 func (worker *Worker) IsReady() bool { return worker.State() == pb.WorkerState_WORKER_STATE_READY }
 
-// reindexWorker updates the fleet's counts after a change to a worker. If the worker's demand has changed, reindex moves
-// it to the back of the list for the new demand. An idle worker goes to the front instead if its last batch
+// reindexWorker updates the fleet's counts after a change to a worker. If the worker's availability has changed, it
+// moves the worker to the back of the new level's list. An idle worker goes to the front instead if its last batch
 // succeeded, because it is awake and its caches are warm.
 func (f *Fleet) reindexWorker(worker *Worker) {
 	isReady := worker.IsReady()
@@ -56,6 +60,7 @@ func (f *Fleet) reindexWorker(worker *Worker) {
 	}
 	f.FreeSlots = f.FreeSlots + free - worker.indexedFreeSlots
 	worker.indexedFreeSlots = free
+
 	availability := worker.Availability()
 	if worker.availabilityElement != nil {
 		if worker.indexedAvailability == availability {
@@ -63,6 +68,7 @@ func (f *Fleet) reindexWorker(worker *Worker) {
 		}
 		f.byAvailability[worker.indexedAvailability].Remove(worker.availabilityElement)
 	}
+
 	worker.indexedAvailability = availability
 	switch {
 	case availability == Unavailable:
@@ -74,7 +80,7 @@ func (f *Fleet) reindexWorker(worker *Worker) {
 	}
 }
 
-// MoveToBack puts a worker behind the others with the same demand.
+// MoveToBack puts a worker behind the others with the same availability.
 func (f *Fleet) MoveToBack(worker *Worker) {
 	if worker.availabilityElement != nil {
 		f.byAvailability[worker.indexedAvailability].MoveToBack(worker.availabilityElement)
@@ -86,8 +92,8 @@ func (f *Fleet) HasFreeGPUWorker() bool {
 	return f.byAvailability[IdleWithGPU].Len()+f.byAvailability[HasFreeSlotWithGPU].Len() > 0
 }
 
-// WithAvailability yields the workers that have the given demands, one level after another. The loop body may move the
-// current worker within its list, or out of it.
+// WithAvailability yields the workers at the given levels of availability, one level after another. The loop body may
+// move the current worker within its list, or out of it.
 func (f *Fleet) WithAvailability(levels ...Availability) iter.Seq[*Worker] {
 	return func(yield func(*Worker) bool) {
 		for _, availability := range levels {

@@ -44,7 +44,8 @@ type Fleet struct {
 	workersByID    map[model.WorkerID]*Worker
 	attachedCount  int
 	byAvailability [NumAvailabilities]list.List
-	// ReadySetVersion increases whenever the set of ready workers, their slots or their RefusesShuffleCopies may have changed.
+	// ReadySetVersion increases whenever the set of ready workers, their slots or their RefusesShuffleCopies may have
+	// changed.
 	ReadySetVersion uint64
 	// FreeSlots is the number of free slots on ready workers.
 	FreeSlots int
@@ -72,7 +73,7 @@ type Hello struct {
 	Host string
 	// ExchangeAddress is the worker's port for other workers, or "" if it has none.
 	ExchangeAddress string
-	// Zone is the worker's location, and Address is the remote address of its session. Both are for display.
+	// Zone is the worker's location, and RemoteAddress is the remote address of its session. Both are for display.
 	Zone, RemoteAddress string
 	// SupervisorID identifies the process that restarts the worker after a crash; 0 if there is none.
 	SupervisorID uint64
@@ -93,8 +94,8 @@ type CrashReport struct {
 	WasDeliberate bool
 }
 
-// IsRestartedAs reports whether the process that sent h was started to replace the worker's process after a crash. It tells
-// which process is newer by comparing their crash counts, because clocks can be set back.
+// IsRestartedAs reports whether the process that sent hello was started to replace the worker's process after a crash.
+// It tells which process is newer by comparing their crash counts, because clocks can be set back.
 func (worker *Worker) IsRestartedAs(hello Hello) bool {
 	return hello.SupervisorID != 0 && hello.SupervisorID == worker.SupervisorID && hello.LastCrash.Count > worker.LastCrash.Count
 }
@@ -114,8 +115,8 @@ const (
 // Get returns a worker, or nil if it is unknown.
 func (f *Fleet) Get(id model.WorkerID) *Worker { return f.workersByID[id] }
 
-// GetInSession returns the worker with the given ID, if the given session is that worker's current session. Otherwise it
-// returns nil.
+// GetInSession returns the worker with the given ID, if the given session is that worker's current session. Otherwise
+// it returns nil.
 func (f *Fleet) GetInSession(id model.WorkerID, session model.SessionID) *Worker {
 	if worker := f.workersByID[id]; worker != nil && worker.IsAttached && worker.Session == session {
 		return worker
@@ -161,42 +162,28 @@ func (f *Fleet) ExpectReconnect(id model.WorkerID, now model.Time) {
 // Attach opens a worker's session. If it refuses the session, it returns the reason as a code and as text.
 func (f *Fleet) Attach(hello Hello, cordoned bool, now model.Time) (*Worker, RefusalReason, string) {
 	worker := f.workersByID[hello.ID]
-	restarted := worker != nil && worker.IsRestartedAs(hello)
-	contested := worker != nil && !restarted
+	isCrashRestart := worker != nil && worker.IsRestartedAs(hello)
+	mayConflict := worker != nil && !isCrashRestart
+	addsSession := worker == nil || !worker.IsAttached
 	switch {
-	case contested && f.isNameInUse(worker, hello.Incarnation, now):
+	case mayConflict && f.isNameInUse(worker, hello.Incarnation, now):
 		return nil, RefusedNameInUse, "another process of that name is alive"
-	case contested && worker.hasNewerSessionThan(hello, now):
+	case mayConflict && worker.hasNewerSessionThan(hello, now):
 		return nil, RefusedStaleSession, "the worker has a later session"
-	case (worker == nil || !worker.IsAttached) && f.attachedCount >= f.cfg.MaxWorkers:
+	case addsSession && f.attachedCount >= f.cfg.MaxWorkers:
 		return nil, RefusedFleetFull, fmt.Sprintf("the limit of %d attached workers is reached", f.attachedCount)
 	}
+
 	worker = f.getOrAddWorker(hello.ID)
-	if !worker.IsAttached {
+	if addsSession {
 		f.attachedCount++
 	}
-	if worker.Incarnation != hello.Incarnation {
-		worker.gossipState = worker.unattachedProcess.gossipStateFor(hello.Incarnation)
-		worker.gossipConflict = gossipConflict{}
-		worker.RefusesShuffleCopies = false
-	}
-	worker.gossipConflict.startedAt = 0
-	// A restart after a crash doesn't end an operator's drain.
-	if worker.Incarnation != hello.Incarnation && !restarted {
-		worker.DrainDeadline = 0
-	}
-	if worker.unattachedProcess.incarnation <= hello.Incarnation {
-		worker.unattachedProcess = unattachedProcess{}
-	}
-	if worker.Session != 0 && worker.Incarnation == hello.Incarnation {
-		worker.reconnectsSinceHeartbeat++
-	} else {
-		worker.reconnectsSinceHeartbeat = 0
-		worker.missedGrants = 0
-		worker.cooldownEndsAt = 0
-	}
+
+	// These two compare hello with the previous Hello, so they must run before it is replaced.
+	worker.reconcilePreviousSession(hello)
 	worker.recordAllocationEnd(hello, now)
 	worker.Hello = hello
+
 	worker.IsCordoned = cordoned
 	worker.Slots = min(max(hello.Slots, 1), f.cfg.MaxSlotsPerWorker)
 	worker.IsAttached = true
@@ -211,29 +198,57 @@ func (f *Fleet) Attach(hello Hello, cordoned bool, now model.Time) (*Worker, Ref
 	}
 	worker.LeaseCredit = 0
 	worker.HeartbeatInterval = f.heartbeatInterval()
+
 	f.ReadySetVersion++
 	f.reindexWorker(worker)
 	return worker, NotRefused, ""
 }
 
-// recordAllocationEnd records when the worker's allocation ends. It is called at the start of a session, and sets Until and
-// Life.
+// reconcilePreviousSession decides how much of the worker's history applies to a new session. A process that merely
+// reconnects keeps its history, whereas a new process starts afresh.
+func (worker *Worker) reconcilePreviousSession(hello Hello) {
+	isNewProcess := worker.Incarnation != hello.Incarnation
+	if isNewProcess {
+		worker.gossipState = worker.unattachedProcess.gossipStateFor(hello.Incarnation)
+		worker.gossipConflict = gossipConflict{}
+		worker.RefusesShuffleCopies = false
+		if !worker.IsRestartedAs(hello) { // a restart after a crash doesn't end an operator's drain
+			worker.DrainDeadline = 0
+		}
+	}
+
+	worker.gossipConflict.startedAt = 0
+	if worker.unattachedProcess.incarnation <= hello.Incarnation {
+		worker.unattachedProcess = unattachedProcess{}
+	}
+
+	if worker.Session != 0 && !isNewProcess {
+		worker.reconnectsSinceHeartbeat++
+	} else {
+		worker.reconnectsSinceHeartbeat = 0
+		worker.missedGrants = 0
+		worker.cooldownEndsAt = 0
+	}
+}
+
+// recordAllocationEnd sets AllocationEndsAt and AllocationLifetime at the start of a session.
 func (worker *Worker) recordAllocationEnd(hello Hello, now model.Time) {
 	if hello.AllocationTimeLeft == 0 {
 		worker.AllocationEndsAt = 0
 		worker.AllocationLifetime = 0
 		return
 	}
+
 	worker.AllocationEndsAt = now.Add(hello.AllocationTimeLeft)
-	replaces := worker.Session != 0 && worker.Incarnation != hello.Incarnation && !worker.IsRestartedAs(hello)
-	if replaces || !worker.IsExpected {
+	isNewAllocation := worker.Session != 0 && worker.Incarnation != hello.Incarnation && !worker.IsRestartedAs(hello)
+	if isNewAllocation || !worker.IsExpected {
 		worker.AllocationLifetime = hello.AllocationTimeLeft
 	}
 }
 
-// hasNewerSessionThan reports whether the worker's last known session is newer than the session in h. Session numbers from
-// different processes are not reliably ordered: each process derives them from the clock when it starts, and
-// clocks can be set back. So a higher number from another process wins only while that process is still attached
+// hasNewerSessionThan reports whether the worker's last known session is newer than the session in hello. Session
+// numbers from different processes are not reliably ordered: each process derives them from the clock when it starts,
+// and clocks can be set back. So a higher number from another process wins only while that process is still attached
 // and sending messages.
 func (worker *Worker) hasNewerSessionThan(hello Hello, now model.Time) bool {
 	if hello.Incarnation != worker.Incarnation && !worker.HasLiveSession(now) {
@@ -245,16 +260,16 @@ func (worker *Worker) hasNewerSessionThan(hello Hello, now model.Time) bool {
 // isNameInUse reports whether another live process is using the worker's name. The name becomes free when that
 // process leaves, or shows a sign of death.
 func (f *Fleet) isNameInUse(worker *Worker, incarnation uint64, now model.Time) bool {
-	other := worker.Session != 0 && worker.Incarnation != incarnation
-	shutDown := worker.IsDraining && !worker.IsAttached
-	if !other || shutDown || worker.isReportedDead() {
+	isOtherProcess := worker.Session != 0 && worker.Incarnation != incarnation
+	hasShutDown := worker.IsDraining && !worker.IsAttached
+	if !isOtherProcess || hasShutDown || worker.isReportedDead() {
 		return false
 	}
 	return now < worker.silenceDeadline()
 }
 
-// heartbeatInterval returns the heartbeat interval for a worker that attaches now. The interval grows with the fleet, so
-// that the cluster sends at most about 1,000 heartbeats per second. But each worker still sends at least three
+// heartbeatInterval returns the heartbeat interval for a worker that attaches now. The interval grows with the fleet,
+// so that the cluster sends at most about 1,000 heartbeats per second. But each worker still sends at least three
 // heartbeats per lease period.
 func (f *Fleet) heartbeatInterval() time.Duration {
 	scaled := time.Duration(f.attachedCount) * time.Millisecond
@@ -281,7 +296,7 @@ func (f *Fleet) Forget(worker *Worker) {
 }
 
 // RecordGossip records what gossip reports about a worker's process. If that process is the one that attached most
-// recently under the worker's name, Gossiped returns the worker. Otherwise it returns nil.
+// recently under the worker's name, RecordGossip returns the worker. Otherwise it returns nil.
 func (f *Fleet) RecordGossip(id model.WorkerID, incarnation uint64, state pb.GossipState) *Worker {
 	worker := f.workersByID[id]
 	if worker == nil {
@@ -290,6 +305,7 @@ func (f *Fleet) RecordGossip(id model.WorkerID, incarnation uint64, state pb.Gos
 		}
 		worker = f.getOrAddWorker(id)
 	}
+
 	if worker.Session != 0 && incarnation == worker.Incarnation {
 		if !worker.gossipConflict.isGossipIgnored || state == pb.GossipState_GOSSIP_STATE_LEFT {
 			worker.gossipState = state
@@ -297,13 +313,17 @@ func (f *Fleet) RecordGossip(id model.WorkerID, incarnation uint64, state pb.Gos
 		f.reindexWorker(worker)
 		return worker
 	}
-	// Gossip soon forgets a member that has left. Remember the departure, or a worker that drained during a failover
-	// would be listed as dead when the new leader stops waiting for it.
-	hasLeft := worker.unattachedProcess == unattachedProcess{incarnation, pb.GossipState_GOSSIP_STATE_LEFT}
-	forgotten := hasLeft && state == pb.GossipState_GOSSIP_STATE_UNSPECIFIED
-	if incarnation >= worker.unattachedProcess.incarnation && !forgotten {
-		worker.unattachedProcess = unattachedProcess{incarnation, state}
+
+	// The report is about a process that has not attached. Gossip soon forgets a member that has left, but the fleet
+	// must remember the departure. Otherwise a worker that drained during a failover would be listed as dead when the
+	// new leader stops waiting for it.
+	known := worker.unattachedProcess
+	hasLeft := known.incarnation == incarnation && known.gossipState == pb.GossipState_GOSSIP_STATE_LEFT
+	forgetsDeparture := hasLeft && state == pb.GossipState_GOSSIP_STATE_UNSPECIFIED
+	if incarnation >= known.incarnation && !forgetsDeparture {
+		worker.unattachedProcess = unattachedProcess{incarnation: incarnation, gossipState: state}
 	}
+
 	if worker.Session == 0 && !worker.IsExpected && !worker.unattachedProcess.isAlive() {
 		delete(f.workersByID, id)
 	}

@@ -22,20 +22,22 @@ type Worker struct {
 	LeasesRenewedAt   model.Time // when its leases were last renewed
 	HeartbeatInterval time.Duration
 
-	// AllocationEndsAt is when the worker's allocation ends, or 0 if it has no end. Life is how much time the allocation had
-	// left when the worker first attached. Life is 0 if that happened under an earlier leader.
+	// AllocationEndsAt is when the worker's allocation ends, or 0 if it has no end. AllocationLifetime is how much time
+	// the allocation had left when the worker first attached, or 0 if that happened under an earlier leader.
 	AllocationEndsAt   model.Time
 	AllocationLifetime time.Duration
 
-	// LeaseCredit is how many more leases the worker can take. Leases is how many leases it has, and Taken is how many
-	// slots they need in total. If Taken exceeds Slots, the extra leases are queued at the worker. A lease may be
-	// queued only if its expected duration is at most Ahead.
-	LeaseCredit, LeaseCount, LeasedSlots int
-	MaxPrefetchDuration                  time.Duration
-	FinishedBatches, FailedAttempts      int64
+	LeaseCredit int // how many more leases it will accept
+	LeaseCount  int
+	// LeasedSlots is how many slots its leases need in total. If that exceeds Slots, the extra leases are queued at the
+	// worker. A lease may be queued only if its expected duration is at most MaxPrefetchDuration.
+	LeasedSlots         int
+	MaxPrefetchDuration time.Duration
+
+	FinishedBatches, FailedAttempts int64
 	// RelativeSpeed is the worker's speed, relative to the average speed of the workers that ran the same stages.
 	RelativeSpeed float64
-	// UsedCores and UsedMemoryBytes are the worker's resource use, as of its last heartbeat. UsedMemoryBytes is in bytes.
+	// UsedCores and UsedMemoryBytes are the worker's resource use, as of its last heartbeat.
 	UsedCores       float32
 	UsedMemoryBytes int64
 	// IsDiskFull means that the worker's own check has failed at its last heartbeat.
@@ -52,10 +54,11 @@ type Worker struct {
 	missedGrants             int               // how many of its sessions have lost a grant since its last outcome
 	cooldownEndsAt           model.Time        // see Fleet.RecordMissedGrant; 0 without a cooldown
 	lastAttemptFailed        bool              // its last attempt has failed
-	indexedAsReady           bool              // the value of Ready at the last reindex
-	indexedFreeSlots         int               // the number of free slots at the last reindex
-	indexedAvailability      Availability      // the worker's demand at the last reindex
-	availabilityElement      *list.Element     // the worker's element in Fleet.byAvailability[listed], or nil
+
+	indexedAsReady      bool          // the value of IsReady at the last reindex
+	indexedFreeSlots    int           // the number of free slots at the last reindex
+	indexedAvailability Availability  // the worker's availability at the last reindex
+	availabilityElement *list.Element // the worker's element in Fleet.byAvailability, or nil
 }
 
 var gossipStatePhrases = [...]string{
@@ -87,7 +90,8 @@ func (p unattachedProcess) gossipStateFor(incarnation uint64) pb.GossipState {
 	return pb.GossipState_GOSSIP_STATE_UNSPECIFIED
 }
 
-// State returns the worker's availability. If several states apply, it returns the first one in the switch below.
+// State returns the worker's state as users see it. If several states apply, it returns the first one in the switch
+// below.
 func (worker *Worker) State() pb.WorkerState {
 	switch {
 	case worker.Session == 0 && !worker.IsExpected && worker.unattachedProcess.isAlive():
@@ -142,13 +146,15 @@ func (worker *Worker) HasLeft() bool {
 	// Without gossip, there is no port to probe, so nothing confirms that a draining worker has exited. Assume
 	// that it has, because forgetting a live worker is usually harmless. The exceptions are a worker with leases,
 	// and a worker that may have missed an operator's order to drain.
-	unwatched := worker.gossipState == pb.GossipState_GOSSIP_STATE_UNSPECIFIED && worker.LeaseCount == 0 && worker.DrainDeadline == 0
-	exited := worker.IsDraining && (worker.isPortClosed || unwatched)
-	return !worker.IsAttached && (exited || worker.gossipState == pb.GossipState_GOSSIP_STATE_LEFT)
+	isUnknownToGossip := worker.gossipState == pb.GossipState_GOSSIP_STATE_UNSPECIFIED
+	isPresumedGone := isUnknownToGossip && worker.LeaseCount == 0 && worker.DrainDeadline == 0
+	hasExited := worker.IsDraining && (worker.isPortClosed || isPresumedGone)
+	return !worker.IsAttached && (hasExited || worker.gossipState == pb.GossipState_GOSSIP_STATE_LEFT)
 }
 
-// NextLivenessCheckAt returns when to check again whether the worker is dead. If gossip reports an attached worker as dead,
-// that is the time at which its session would count as silent. For all other workers, NextLivenessCheckAt returns Never.
+// NextLivenessCheckAt returns when to check again whether the worker is dead. If gossip reports an attached worker as
+// dead, that is the time at which its session would count as silent. For all other workers, NextLivenessCheckAt returns
+// Never.
 func (worker *Worker) NextLivenessCheckAt() model.Time {
 	if worker.IsAttached && isDeadOrLeft(worker.gossipState) {
 		return worker.silenceDeadline()
@@ -167,8 +173,9 @@ func (f *Fleet) RecordHeartbeat(worker *Worker, now model.Time) {
 	f.reindexWorker(worker)
 }
 
-// RecordMissedGrant records that a session broke before one of its grants arrived. If that keeps happening, the worker gets no
-// leases for a while. Its heartbeats can't show that it has recovered, because they travel in the other direction.
+// RecordMissedGrant records that a session broke before one of its grants arrived. If that keeps happening, the worker
+// gets no leases for a while. Its heartbeats can't show that it has recovered, because they travel in the other
+// direction.
 func (f *Fleet) RecordMissedGrant(worker *Worker, now model.Time) {
 	const suspectAfter, cooldown = 3, time.Minute
 	worker.missedGrants++
@@ -240,8 +247,8 @@ func (f *Fleet) MarkDraining(worker *Worker) {
 	f.reindexWorker(worker)
 }
 
-// AddCredit lets a worker take more leases. It also sets Worker.MaxPrefetchDuration, which limits the duration of the leases
-// that may be queued at the worker.
+// AddCredit lets a worker take more leases. It also sets Worker.MaxPrefetchDuration, which limits the duration of the
+// leases that may be queued at the worker.
 func (f *Fleet) AddCredit(worker *Worker, credit int, maxQueuedDuration time.Duration) {
 	worker.LeaseCredit = min(worker.LeaseCredit+credit, f.cfg.MaxCreditPerWorker)
 	worker.MaxPrefetchDuration = maxQueuedDuration
@@ -255,7 +262,7 @@ func (f *Fleet) OccupySlots(worker *Worker, slots int) {
 	f.reindexWorker(worker)
 }
 
-// ReleaseSlots undoes Take.
+// ReleaseSlots undoes OccupySlots.
 func (f *Fleet) ReleaseSlots(worker *Worker, slots int) {
 	worker.LeaseCount--
 	worker.LeasedSlots -= slots

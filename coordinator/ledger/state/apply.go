@@ -13,14 +13,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file routes each fact to the code that applies it. applyFact handles the facts about the cluster, such as a new
+// term or a cordoned worker, and applyJobFact handles those that change one job. Most facts about a job are valid only
+// while the job is live, which means that it has not ended.
+
 // Apply applies a fact to the state. If the fact is inconsistent with the state, Apply changes nothing and returns
 // an error. No leader writes such a fact, so the error means that the log is corrupt.
 func (s *State) Apply(f Fact) error {
-	err := s.applyFact(f)
-	if err == nil {
-		s.FactCount++
+	if err := s.applyFact(f); err != nil {
+		return err
 	}
-	return err
+	s.FactCount++
+	return nil
 }
 
 func (s *State) applyFact(f Fact) error {
@@ -62,31 +66,37 @@ func (s *State) applyFact(f Fact) error {
 	return nil
 }
 
-func (s *State) applyTermBegan(n model.Term) error {
-	if last := s.CurrentTerm(); n <= last {
-		return fmt.Errorf("term %d begins after term %d", n, last)
+func (s *State) applyTermBegan(term model.Term) error {
+	if last := s.CurrentTerm(); term <= last {
+		return fmt.Errorf("term %d begins after term %d", term, last)
 	}
 	if len(s.Terms) == maxRetainedTerms {
 		s.Terms = slices.Delete(s.Terms, 0, 1)
 	}
-	s.Terms = append(s.Terms, TermStart{n, s.FactCount})
+	s.Terms = append(s.Terms, TermStart{Number: term, FactsBefore: s.FactCount})
 	return nil
 }
 
 func (s *State) applyJobFact(f Fact) error {
 	switch f := f.(type) {
 	case *facts.FilesUploaded:
-		return s.updateLiveJob(f.Job, func(job *Job) error { job.AwaitsUploads = false; return nil })
+		return s.updateLiveJob(f.Job, func(job *Job) error {
+			job.AwaitsUploads = false
+			return nil
+		})
 	case *facts.PauseSet:
-		return s.updateLiveJob(f.Job, func(job *Job) error { job.setPaused(f.Paused, model.Time(f.At)); return nil })
+		return s.updateLiveJob(f.Job, func(job *Job) error {
+			job.setPaused(f.Paused, model.Time(f.At))
+			return nil
+		})
 	case *facts.LeaseHighWaterSet:
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.raiseLeaseHighWater(f) })
 	case *facts.RangeDone:
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error {
-			repairs := job.ProgressBeforeRetry != nil
+			isRepair := job.ProgressBeforeRetry != nil
 			err := job.applyRangeDone(f, s.FactCount+1)
 			if job.Phase == PhaseDone {
-				s.markSupersededJobs(job, repairs)
+				s.markSupersededJobs(job, isRepair)
 			}
 			return err
 		})
@@ -97,15 +107,21 @@ func (s *State) applyJobFact(f Fact) error {
 	case *facts.RangeCrashed:
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.applyRangeCrashed(f) })
 	case *facts.LeaseLost:
-		return s.updateLiveJob(f.Job, func(job *Job) error { job.UserVisibleRetries++; return nil })
+		return s.updateLiveJob(f.Job, func(job *Job) error {
+			job.UserVisibleRetries++
+			return nil
+		})
 	case *facts.RangeSplit:
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.applyRangeSplit(f) })
 	case *facts.JobEnded:
 		return s.updateLiveJob(f.Job, func(job *Job) error { return job.applyJobEnded(f) })
 	case *facts.DeadLettersDropped:
-		return s.updateJob(f.Job, func(job *Job) error { return job.dropDeadLetters() })
+		return s.updateJob(f.Job, (*Job).dropDeadLetters)
 	case *facts.JobReopened:
-		return s.updateJob(f.Job, func(job *Job) error { job.RequiredFacts = s.FactCount; return job.applyJobReopened(f) })
+		return s.updateJob(f.Job, func(job *Job) error {
+			job.RequiredFacts = s.FactCount
+			return job.applyJobReopened(f)
+		})
 	case *facts.JobProgressDropped:
 		return s.updateJob(f.Job, (*Job).applyProgressDropped)
 	case *facts.JobRestarted:
@@ -126,20 +142,20 @@ func (s *State) applyJobFact(f Fact) error {
 	return fmt.Errorf("a fact of unknown type: %T", f)
 }
 
-func (s *State) updateJob(id uint64, do func(*Job) error) error {
+func (s *State) updateJob(id uint64, update func(*Job) error) error {
 	job := s.jobsByID[model.JobID(id)]
 	if job == nil {
 		return fmt.Errorf("a fact of job %d, which does not exist", id)
 	}
-	return do(job)
+	return update(job)
 }
 
-func (s *State) updateLiveJob(id uint64, do func(*Job) error) error {
+func (s *State) updateLiveJob(id uint64, update func(*Job) error) error {
 	return s.updateJob(id, func(job *Job) error {
 		if job.Phase.HasEnded() {
 			return fmt.Errorf("a fact of job %d, which has ended", id)
 		}
-		return do(job)
+		return update(job)
 	})
 }
 
@@ -167,21 +183,30 @@ func (s *State) applyJobAdded(f *facts.JobAdded) error {
 	if f.Key != "" && s.keysByID[submissionKeyID{f.Settings.User, f.Key}] != nil {
 		return fmt.Errorf("a job with the key %q, which is taken", f.Key)
 	}
+
 	s.LastJobID++
 	job := &Job{
-		ID: s.LastJobID, SubmissionKey: f.Key, Settings: f.Settings, EncodedSpec: f.Spec, PlanOnly: f.PlanOnly, SubmittedAt: model.Time(f.At),
-		EncodedUploads: f.Uploads, AwaitsUploads: len(f.Uploads) > 0 || f.Settings.SpecOverflow != nil,
-		Phase: PhasePlanning, Stages: []*Stage{{PositionCount: 1, LeaseHighWater: 1}},
+		ID:             s.LastJobID,
+		SubmissionKey:  f.Key,
+		Settings:       f.Settings,
+		EncodedSpec:    f.Spec,
+		PlanOnly:       f.PlanOnly,
+		SubmittedAt:    model.Time(f.At),
+		EncodedUploads: f.Uploads,
+		AwaitsUploads:  len(f.Uploads) > 0 || f.Settings.SpecOverflow != nil,
+		Phase:          PhasePlanning,
+		Stages:         []*Stage{newSingleBatchStage()},
 	}
 	s.Jobs = append(s.Jobs, job)
 	s.jobsByID[job.ID] = job
+
 	if f.Key != "" {
-		k := &SubmissionKey{
+		key := &SubmissionKey{
 			Name: f.Key, User: job.Settings.User, Job: job.ID, IsTemporary: f.IsTemporaryKey,
 			RequestID: f.Settings.RequestId, RequestHash: f.Settings.RequestHash,
 		}
-		s.SubmissionKeys = append(s.SubmissionKeys, k)
-		s.keysByID[submissionKeyID{k.User, k.Name}] = k
+		s.SubmissionKeys = append(s.SubmissionKeys, key)
+		s.keysByID[submissionKeyID{key.User, key.Name}] = key
 	}
 	return nil
 }
@@ -190,12 +215,16 @@ func (s *State) applyJobForgotten(job *Job, at model.Time) error {
 	if !job.Phase.HasEnded() {
 		return fmt.Errorf("job %d is forgotten, and has not ended", job.ID)
 	}
-	if k := s.keysByID[submissionKeyID{job.Settings.User, job.SubmissionKey}]; k != nil {
-		k.JobForgottenAt, k.JobSucceeded = at, job.PublicState() == pb.JobState_JOB_STATE_DONE
-		if !k.IsTemporary {
-			k.JobIdentity = job.Settings.Identity
+
+	// The submission key outlives the job, so it must be able to answer a repeated submission by itself.
+	if key := s.SubmissionKey(job.Settings.User, job.SubmissionKey); key != nil {
+		key.JobForgottenAt = at
+		key.JobSucceeded = job.PublicState() == pb.JobState_JOB_STATE_DONE
+		if !key.IsTemporary {
+			key.JobIdentity = job.Settings.Identity
 		}
 	}
+
 	delete(s.jobsByID, job.ID)
 	i, _ := slices.BinarySearchFunc(s.Jobs, job.ID, func(x *Job, id model.JobID) int { return cmp.Compare(x.ID, id) })
 	s.Jobs = slices.Delete(s.Jobs, i, i+1)
@@ -221,6 +250,7 @@ func (job *Job) installPlan(p *workpb.Plan) error {
 	if err := model.ValidatePlan(p); err != nil {
 		return fmt.Errorf("job %d has an invalid plan: %w", job.ID, err)
 	}
+
 	// The job is retrying its dead letters, so it keeps the fragments of its earlier plan.
 	if job.ProgressBeforeRetry != nil {
 		retryPlan := model.ShallowCopy(p)
@@ -234,23 +264,25 @@ func (job *Job) installPlan(p *workpb.Plan) error {
 		job.setPlan(retryPlan)
 		return nil
 	}
+
 	job.setPlan(p)
 	job.FragmentCount = model.FragmentCount(p)
 	job.addMissingStages()
 	return nil
 }
 
-// LeaseHighWaterStep returns by how many positions each LeaseHighWater fact advances the stage's LeaseHighWater field.
+// LeaseHighWaterStep returns by how many positions each LeaseHighWaterSet fact advances Stage.LeaseHighWater.
 func (stage *Stage) LeaseHighWaterStep() model.Position {
 	return stage.PositionCount/leaseHighWaterSteps + 1
 }
 
 func (job *Job) raiseLeaseHighWater(f *facts.LeaseHighWaterSet) error {
 	stage, err := job.stageForRange(model.RangeFromProto(f.Range))
-	if err == nil {
-		stage.LeaseHighWater = max(stage.LeaseHighWater, model.Position(f.Range.To))
+	if err != nil {
+		return err
 	}
-	return err
+	stage.LeaseHighWater = max(stage.LeaseHighWater, model.Position(f.Range.To))
+	return nil
 }
 
 // markEnded ends a job, and frees the state that only a live job needs.
@@ -261,12 +293,15 @@ func (job *Job) markEnded(phase Phase, at model.Time, failure *facts.JobFailure)
 	if failure.GetRetriesExhausted() || failure.GetClass() == model.ClassExpired {
 		job.uncountFinalFailure(model.RangeFromProto(failure.Range))
 	}
+
 	job.setPaused(false, at)
 	job.Phase = phase
 	job.EndedAt = max(at, job.SubmittedAt)
 	job.Failure = failure
+
 	for _, stage := range job.Stages {
-		stage.FailedRanges, stage.AtMostOnceStarts = batching.Spans[RangeFailure]{}, batching.Spans[*facts.RangeStarted]{}
+		stage.FailedRanges = batching.Spans[RangeFailure]{}
+		stage.AtMostOnceStarts = batching.Spans[*facts.RangeStarted]{}
 	}
 	if phase == PhaseDone {
 		job.recordCommit()
@@ -279,10 +314,11 @@ func (job *Job) releaseEndedJobData() {
 	if job.ProgressBeforeRetry != nil && job.Phase != PhaseDone && !job.IsResumable {
 		job.rollBackFailedRetry()
 	}
-	// A resumable job keeps Before, because its current retry may continue later.
+	// A resumable job keeps ProgressBeforeRetry, because its current retry may continue later.
 	if !job.IsResumable {
 		job.ProgressBeforeRetry = nil
 	}
+
 	mayRunAgain := job.mayStillRun()
 	for i, stage := range job.Stages {
 		isResult := job.KeepsOutputsForClient(i) && job.Phase == PhaseDone
@@ -291,6 +327,7 @@ func (job *Job) releaseEndedJobData() {
 			stage.dropOutputs()
 		}
 	}
+
 	if !mayRunAgain {
 		job.EncodedUploads = nil
 		job.AwaitsUploads = false
@@ -298,8 +335,8 @@ func (job *Job) releaseEndedJobData() {
 	job.setPlan(job.Plan) // trims the plan if the job can't run again
 }
 
-// trimPlanForDisplay returns a smaller copy of a plan, for display. It leaves out the large fields that are needed only to
-// cut batches and to retry the job.
+// trimPlanForDisplay returns a smaller copy of a plan, for display. It leaves out the large fields that are needed only
+// to cut batches and to retry the job.
 func trimPlanForDisplay(p *workpb.Plan) *workpb.Plan {
 	p = model.ShallowCopy(p)
 	p.Fragments = slices.Clone(p.Fragments[:min(len(p.Fragments), maxDisplayedFragments)])

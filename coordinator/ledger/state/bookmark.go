@@ -16,12 +16,20 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// An incremental job has a bookmark, which records the input that earlier runs have processed. The bookmark moves past
+// dead-lettered records too, so later runs don't read them again. This file decides what the job reports to its
+// bookmark about these omissions, and how jobs that share a bookmark relate to each other.
+//
+// An item is one unit of input for a program, such as a file or a value. Unlike other dead-lettered records, failed
+// items can be listed in the bookmark, so that the next run retries them. Totals are the aggregates that a bookmark
+// carries from one run to the next.
+
 // IsIncremental reports whether the job is incremental: it processes only new input, and adds to the result of
 // earlier runs with the same bookmark.
 func (job *Job) IsIncremental() bool { return job.Settings.Identity.GetIncremental() }
 
-// IsRetainedForBookmark reports whether an incremental job must not expire, because it has dead-lettered records. Later runs
-// with the same bookmark won't read these records again, so only this job has them.
+// IsRetainedForBookmark reports whether an incremental job must not expire, because it has dead-lettered records. Later
+// runs with the same bookmark won't read these records again, so only this job has them.
 func (job *Job) IsRetainedForBookmark() bool {
 	hasRecords := job.CanRetryDeadLetters() || job.hasExportableDeadLetters()
 	return job.IsIncremental() && job.Phase == PhaseDone && hasRecords && job.SupersededBy == 0
@@ -32,42 +40,44 @@ func (job *Job) hasExportableDeadLetters() bool {
 	return job.HasBadRecords() && !job.WereDeadLettersDropped() && !job.IsResultConsumedOnRead()
 }
 
-// BookmarkOmissions describes the records that an incremental job has dead-lettered, for its bookmark. It returns nil if there are
-// none, or if the job isn't kept for them.
+// BookmarkOmissions describes the records that an incremental job has dead-lettered, for its bookmark. It returns nil
+// if there are none, or if the job isn't kept for them.
 func (job *Job) BookmarkOmissions() *workpb.OmittedRecords {
 	if !job.IsIncremental() {
 		return nil
 	}
-	left := &workpb.OmittedRecords{FailedItemBounds: job.failedItemBounds(), WithinLimit: job.isWithinBadRecordLimit()}
+
+	omitted := &workpb.OmittedRecords{FailedItemBounds: job.failedItemBounds(), WithinLimit: job.isWithinBadRecordLimit()}
 	switch first := job.Stages[1]; {
-	case len(left.FailedItemBounds) > 0:
-		left.AllItemsFailed = first.DeadLetteredRanges.PositionCount == first.PositionCount
-		left.HasUnretriable = job.hasNonItemDeadLetters()
+	case len(omitted.FailedItemBounds) > 0:
+		omitted.AllItemsFailed = first.DeadLetteredRanges.PositionCount == first.PositionCount
+		omitted.HasUnretriable = job.hasNonItemDeadLetters()
 	case job.CanRetryDeadLetters():
-		left.OnlyTotals = job.DeadLetteredOnlyTotals()
-		left.HasUnretriable = !left.OnlyTotals && !job.canRetryIncrementally()
+		omitted.OnlyTotals = job.DeadLetteredOnlyTotals()
+		omitted.HasUnretriable = !omitted.OnlyTotals && !job.canRetryIncrementally()
 	case job.hasExportableDeadLetters():
-		left.HasUnretriable = true
+		omitted.HasUnretriable = true
 	default:
 		return nil
 	}
-	return left
+	return omitted
 }
 
-// PreviouslyFailedItemsStart returns the position from which a stage has only items that have also failed in the run before. If
-// there are none, the position is beyond the end of any stage.
+// PreviouslyFailedItemsStart returns the position of the first item that also failed in the previous run. Such items
+// come last in the first stage. If there are none, the position is beyond the end of any stage.
 func (job *Job) PreviouslyFailedItemsStart(stage int) model.Position {
-	last := model.Position(job.Plan.GetBookmark().GetFailedBefore())
-	if stage != 1 || last <= 0 {
+	failedCount := model.Position(job.Plan.GetBookmark().GetFailedBefore())
+	if stage != 1 || failedCount <= 0 {
 		return math.MaxInt64
 	}
-	return max(job.Stages[1].PositionCount-last, 0)
+	return max(job.Stages[1].PositionCount-failedCount, 0)
 }
 
-// IsExemptFromBadRecordLimit reports whether the items of a range that is dead-lettered count against no limit. They have failed in the run
-// before, or their input has changed since the job was planned. The counters are those of the range.
-func (job *Job) IsExemptFromBadRecordLimit(r model.Range, c *pb.Counters) bool {
-	return r.From >= job.PreviouslyFailedItemsStart(r.Stage) || note.ItemsChanged.In(c.GetNotes()) != nil
+// IsExemptFromBadRecordLimit reports whether the items of a dead-lettered range don't count against the limit on bad
+// records. That is the case if they also failed in the previous run, or if the range's counters show that their input
+// has changed since the job was planned.
+func (job *Job) IsExemptFromBadRecordLimit(r model.Range, counters *pb.Counters) bool {
+	return r.From >= job.PreviouslyFailedItemsStart(r.Stage) || note.ItemsChanged.In(counters.GetNotes()) != nil
 }
 
 // hasDeadLetteredItems reports whether the job's first stage has items, and has dead-lettered something.
@@ -75,20 +85,26 @@ func (job *Job) hasDeadLetteredItems() bool {
 	return job.Plan.GetBookmark().GetHasItems() && len(job.Stages) > 1 && job.Stages[1].hasDeadLetteredRanges()
 }
 
-// failedItemBounds returns LeftOut.failed_items. It returns nil if the job has also dead-lettered something other than whole
-// items, and a retry can add that. A retry runs all or nothing, so it then keeps the items too.
+// failedItemBounds returns the start and the end of each range of failed items, as OmittedRecords.FailedItemBounds
+// lists them. It returns nil if a later stage also has dead letters that a retry can recover. A retry always runs all
+// dead letters, so the items must then be left to the retry, rather than to the next run.
 func (job *Job) failedItemBounds() (bounds []int64) {
 	if !job.hasDeadLetteredItems() {
 		return nil
 	}
-	for n := 2; n < len(job.Stages) && job.CanRetryDeadLetters() && job.canRetryIncrementally(); n++ {
-		if job.Stages[n].hasDeadLetteredRanges() && !job.stageReadsBookmarkTotals(n) {
-			return nil
+
+	if job.CanRetryDeadLetters() && job.canRetryIncrementally() {
+		for n := 2; n < len(job.Stages); n++ {
+			if job.Stages[n].hasDeadLetteredRanges() && !job.stageReadsBookmarkTotals(n) {
+				return nil
+			}
 		}
 	}
+
 	for _, x := range job.Stages[1].DeadLetteredRanges.List {
 		bounds = append(bounds, int64(x.From), int64(x.To))
 	}
+
 	if protocol.HasValues(job.Plan.GetBookmark()) {
 		return bounds
 	}
@@ -97,29 +113,32 @@ func (job *Job) failedItemBounds() (bounds []int64) {
 
 // hasNonItemDeadLetters reports whether the job has bad records other than its failed items and rows of totals.
 func (job *Job) hasNonItemDeadLetters() bool {
-	others := -job.Stages[1].DeadLetterCounters.GetRecordsSkipped()
+	failedItems := job.Stages[1].DeadLetterCounters.GetRecordsSkipped()
+	var badRecords int64
 	for n := 1; n < len(job.Stages); n++ {
 		if !job.stageReadsBookmarkTotals(n) {
-			others += job.Stages[n].AllRoundTotals().Counters.GetRecordsSkipped()
+			badRecords += job.Stages[n].AllRoundTotals().Counters.GetRecordsSkipped()
 		}
 	}
-	return others > 0 && job.hasExportableDeadLetters()
+	return badRecords > failedItems && job.hasExportableDeadLetters()
 }
 
-// reranFailedItemsOf reports whether the job has run the items that have failed in an earlier job, which has nothing else left.
+// reranFailedItemsOf reports whether the job has rerun the failed items of an earlier job, and these items were the
+// earlier job's only dead letters.
 func (job *Job) reranFailedItemsOf(earlier *Job) bool {
-	own := job.Plan.GetBookmark()
-	isNext := own.GetTakesFailed() && own.GetMarker().GetId() == earlier.Plan.GetBookmark().GetMarker().GetId()
-	return isNext && earlier.Phase == PhaseDone && len(earlier.failedItemBounds()) > 0 && !earlier.hasNonItemDeadLetters()
+	bookmark := job.Plan.GetBookmark()
+	isNextRun := bookmark.GetTakesFailed() && bookmark.GetMarker().GetId() == earlier.Plan.GetBookmark().GetMarker().GetId()
+	return isNextRun && earlier.Phase == PhaseDone && len(earlier.failedItemBounds()) > 0 && !earlier.hasNonItemDeadLetters()
 }
 
-// fragmentsStartingAt returns the indexes of the first stage's fragments that begin at the given positions, which ascend. It
-// returns nil if a position lies inside a fragment.
+// fragmentsStartingAt returns the indexes of the first stage's fragments that begin at the given positions, which
+// ascend. It returns nil if a position lies inside a fragment.
 func (job *Job) fragmentsStartingAt(positions []int64) (indexes []int64) {
 	starts := []int64{0}
 	for _, f := range model.ScannedFragments(job.Plan, job.StagePlan(1)) {
 		starts = append(starts, starts[len(starts)-1]+f.Extent)
 	}
+
 	for _, at := range positions {
 		i, isStart := slices.BinarySearch(starts, at)
 		if !isStart {
@@ -151,7 +170,8 @@ func (s *State) JobsUsingBookmark(settings *facts.JobSettings) iter.Seq[*Job] {
 			return
 		}
 		for _, job := range slices.Backward(s.Jobs) {
-			if job.Settings.User == settings.User && jobspec.SameBookmark(job.Settings.Identity, settings.Identity) && !yield(job) {
+			sharesBookmark := job.Settings.User == settings.User && jobspec.SameBookmark(job.Settings.Identity, settings.Identity)
+			if sharesBookmark && !yield(job) {
 				return
 			}
 		}
@@ -170,6 +190,7 @@ func (s *State) FindJobToContinue(settings *facts.JobSettings) *Job {
 	return nil
 }
 
+// applyProgressDropped discards the progress that a failed or cancelled job has kept for a retry.
 func (job *Job) applyProgressDropped() error {
 	if !job.IsResumable {
 		return fmt.Errorf("job %d is dropped, and has kept nothing", job.ID)
@@ -190,24 +211,22 @@ func (job *Job) stageChangesBookmark(index int) bool {
 	return slices.Contains(job.Plan.Bookmark.GetChangeStages(), uint32(index))
 }
 
-// stageReadsBookmarkTotals reports whether a stage comes after the stages that update the bookmark's totals. Such a stage gets
-// all totals in every run, not only the new rows.
+// stageReadsBookmarkTotals reports whether a stage comes after the stages that update the bookmark's totals. Such a
+// stage gets all totals in every run, not only the new rows.
 func (job *Job) stageReadsBookmarkTotals(index int) bool {
-	d := job.Plan.Bookmark
-	return d.GetReplacesResult() && !slices.ContainsFunc(d.ChangeStages, func(n uint32) bool { return int(n) >= index })
+	bookmark := job.Plan.Bookmark
+	isThisOrLater := func(n uint32) bool { return int(n) >= index }
+	return bookmark.GetReplacesResult() && !slices.ContainsFunc(bookmark.ChangeStages, isThisOrLater)
 }
 
-// DeadLetteredOnlyTotals reports whether the records that a done job has dead-lettered are rows of the bookmark's totals,
-// rather than input records.
+// DeadLetteredOnlyTotals reports whether the records that a done job has dead-lettered are rows of the bookmark's
+// totals, rather than input records.
 func (job *Job) DeadLetteredOnlyTotals() bool {
 	return job.stageReadsBookmarkTotals(job.firstRetryStage(job.Stages))
 }
 
-// When a done incremental job is retried, it must produce rows only for the records that were dead-lettered. So each
-// stage that has dead-lettered records forgets its earlier outputs, and the later stages read only the new outputs.
-
-// IsRetryingIncrementally reports whether a done incremental job is retrying its dead-lettered records, and adding their rows to the
-// output.
+// IsRetryingIncrementally reports whether a done incremental job is retrying its dead-lettered records, and adding
+// their rows to the output.
 func (job *Job) IsRetryingIncrementally() bool {
 	return job.IsIncremental() && job.ProgressBeforeRetry != nil
 }
@@ -220,29 +239,34 @@ func (job *Job) NeedsRebuild() bool {
 
 // canRetryIncrementally reports whether a retry of this done job can add the rows of its dead-lettered records.
 func (job *Job) canRetryIncrementally() bool {
-	from := job.firstRetryStage(job.Stages)
+	retryStart := job.firstRetryStage(job.Stages)
 	for n := 1; n < len(job.Stages); n++ {
-		restarts := job.rerunsOnlyDeadLettered(n, from)
-		isReplaced := job.Plan.Original != nil && n > job.firstDynamicStage()
-		losesRecords := job.Stages[n].hasDeadLetteredRanges() && !restarts && !job.stageReadsBookmarkTotals(n)
-		rereadsAll := restarts && isReplaced
-		if losesRecords || rereadsAll || model.RepeatStep(job.StagePlan(n)) != nil {
+		rerunsDeadLetters := job.rerunsOnlyDeadLettered(n, retryStart)
+		isReplanned := job.Plan.Original != nil && n > job.firstDynamicStage()
+		losesRecords := job.Stages[n].hasDeadLetteredRanges() && !rerunsDeadLetters && !job.stageReadsBookmarkTotals(n)
+		rereadsAll := rerunsDeadLetters && isReplanned
+		endsRound := model.RepeatStep(job.StagePlan(n)) != nil
+		if losesRecords || rereadsAll || endsRound {
 			return false
 		}
 	}
-	return from == 1 || job.allInputFlowsThrough(from) && !job.stageReadsBookmarkTotals(from)
+
+	if retryStart == 1 {
+		return true
+	}
+	return job.allInputFlowsThrough(retryStart) && !job.stageReadsBookmarkTotals(retryStart)
 }
 
-// rerunsOnlyDeadLettered reports whether a retry of an incremental job runs only the ranges of a stage that were dead-lettered,
-// instead of the whole stage. The argument from is the first stage of the retry; see firstRetryStage.
-func (job *Job) rerunsOnlyDeadLettered(index, from int) bool {
-	if job.IsPipelineConsumer(index) && index > from {
-		return job.rerunsOnlyDeadLettered(index-1, from)
+// rerunsOnlyDeadLettered reports whether a retry of an incremental job runs only the ranges of a stage that were
+// dead-lettered, instead of the whole stage. retryStart is the result of firstRetryStage.
+func (job *Job) rerunsOnlyDeadLettered(index, retryStart int) bool {
+	if job.IsPipelineConsumer(index) && index > retryStart {
+		return job.rerunsOnlyDeadLettered(index-1, retryStart)
 	}
-	if from > 1 {
+	if retryStart > 1 {
 		// An earlier stage that changes the bookmark also counts, so that its old changes are not committed a
 		// second time.
-		return index == from || index < from && job.stageChangesBookmark(index)
+		return index == retryStart || index < retryStart && job.stageChangesBookmark(index)
 	}
 	return scansJobSource(job.StagePlan(index))
 }
@@ -253,7 +277,7 @@ func scansJobSource(s *workpb.StagePlan) bool {
 
 // allInputFlowsThrough reports whether the source's records can reach the later stages only through the given stage.
 func (job *Job) allInputFlowsThrough(index int) bool {
-	bypasses := make([]bool, len(job.Stages))
+	bypasses := make([]bool, len(job.Stages)) // by stage: source records can reach it without passing the given stage
 	for n := 1; n < len(job.Stages); n++ {
 		hasInput := scansJobSource(job.StagePlan(n)) || job.stageReadsAny(n, func(from int) bool { return bypasses[from] })
 		bypasses[n] = hasInput && !job.rerunsOnlyDeadLettered(n, index)
@@ -264,20 +288,21 @@ func (job *Job) allInputFlowsThrough(index int) bool {
 	return true
 }
 
-// copyForIncrementalRetry returns a copy of a complete stage, prepared for a retry. The copy has no outputs, and all of its
-// ranges are done except those that were dead-lettered.
+// copyForIncrementalRetry returns a copy of a complete stage, prepared for a retry. The copy has no outputs, and all of
+// its ranges are done except those that were dead-lettered.
 func (stage *Stage) copyForIncrementalRetry() *Stage {
-	var others batching.PositionSet
-	others.Add(0, stage.PositionCount)
+	var succeeded batching.PositionSet
+	succeeded.Add(0, stage.PositionCount)
 	for _, x := range stage.DeadLetteredRanges.List {
-		others.Subtract(x.From, x.To)
+		succeeded.Subtract(x.From, x.To)
 	}
-	// Rebuild Done from scratch, because its ranges may have been merged with ranges that were dead-lettered.
+
+	// Rebuild DoneRanges from scratch, because its ranges may have been merged with ranges that were dead-lettered.
 	bare := *stage
 	bare.DoneRanges = batching.Spans[*workpb.Output]{}
 	bare.OutputsDropped = false
-	for _, x := range others.List {
+	for _, x := range succeeded.List {
 		bare.DoneRanges.Insert(x.From, x.To, nil)
 	}
-	return bare.withDeadLettersUndone(true)
+	return bare.withDeadLettersUndone(omitOutputs)
 }

@@ -28,10 +28,11 @@ func (s *State) setCertificate(w model.WorkerID, certificate string) {
 		s.WorkerCertificates = slices.Delete(s.WorkerCertificates, i, i+1)
 	}
 	if certificate != "" {
-		s.WorkerCertificates = slices.Insert(s.WorkerCertificates, i, WorkerCertificate{w, certificate})
+		s.WorkerCertificates = slices.Insert(s.WorkerCertificates, i, WorkerCertificate{Worker: w, CertificateName: certificate})
 	}
 }
 
 func (s *State) findWorkerCertificate(w model.WorkerID) (int, bool) {
-	return slices.BinarySearchFunc(s.WorkerCertificates, w, func(c WorkerCertificate, w model.WorkerID) int { return cmp.Compare(c.Worker, w) })
+	byWorker := func(c WorkerCertificate, w model.WorkerID) int { return cmp.Compare(c.Worker, w) }
+	return slices.BinarySearchFunc(s.WorkerCertificates, w, byWorker)
 }

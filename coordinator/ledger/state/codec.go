@@ -26,17 +26,20 @@ var factFieldNumbers = sync.OnceValue(func() map[protoreflect.MessageDescriptor]
 	return numbers
 })
 
-// EncodeFact returns a fact as an encoded facts.Fact.
+// EncodeFact returns a fact as an encoded facts.Fact. That message is a oneof, so its encoding is just the fact itself,
+// preceded by a field tag and a length.
 func EncodeFact(f Fact) []byte {
+	const headerBytes = 8 // enough for the tag and the length
 	body := model.MustMarshal(f)
-	tag := protowire.AppendTag(make([]byte, 0, len(body)+8), factFieldNumbers()[f.ProtoReflect().Descriptor()], protowire.BytesType)
+	number := factFieldNumbers()[f.ProtoReflect().Descriptor()]
+	tag := protowire.AppendTag(make([]byte, 0, headerBytes+len(body)), number, protowire.BytesType)
 	return protowire.AppendBytes(tag, body)
 }
 
 // ErrNewerVersion is the error for a fact or a snapshot with a field that this version doesn't know.
 var ErrNewerVersion = errors.New("a newer version of Millrace has written this log: use that version")
 
-// DecodeFact decodes a fact that Encode has encoded.
+// DecodeFact decodes a fact that EncodeFact has encoded.
 func DecodeFact(b []byte) (Fact, error) {
 	m := (&facts.Fact{}).ProtoReflect()
 	if err := unmarshalStrict(b, m.Interface()); err != nil {
@@ -49,8 +52,8 @@ func DecodeFact(b []byte) (Fact, error) {
 	return m.Get(field).Message().Interface(), nil
 }
 
-// unmarshalStrict decodes a fact or a snapshot. It returns ErrNewerVersion if the data has a field from a newer version of
-// Millrace.
+// unmarshalStrict decodes a fact or a snapshot. It returns ErrNewerVersion if the data has a field from a newer version
+// of Millrace.
 func unmarshalStrict(b []byte, m proto.Message) error {
 	if err := proto.Unmarshal(b, m); err != nil {
 		return err
@@ -58,27 +61,40 @@ func unmarshalStrict(b []byte, m proto.Message) error {
 	return rejectUnknownFields(m.ProtoReflect())
 }
 
-// rejectUnknownFields returns ErrNewerVersion if m has an unknown field. It also checks the nested messages that belong to package
-// facts. A replica that ignored an unknown field would end up with a different state than the leader.
+// rejectUnknownFields returns ErrNewerVersion if m has an unknown field. It also checks the nested messages that belong
+// to package facts. A replica that ignored an unknown field would end up with a different state than the leader.
 //
 // It doesn't check nested messages from the worker and client protocols, because a worker or a client must not be
 // able to make a log unreadable. The state keeps these messages whole, including their unknown fields.
-func rejectUnknownFields(m protoreflect.Message) (err error) {
+func rejectUnknownFields(m protoreflect.Message) error {
 	if unknown := m.GetUnknown(); len(unknown) > 0 {
 		number, _, _ := protowire.ConsumeTag(unknown)
 		return fmt.Errorf("%w (%s has the unknown field %d)", ErrNewerVersion, m.Descriptor().Name(), number)
 	}
-	m.Range(func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
-		switch inner := field.Message(); {
-		case inner == nil || field.IsMap() || inner.ParentFile().Package() != field.ParentFile().Package():
-		case field.IsList():
-			for i := 0; i < v.List().Len() && err == nil; i++ {
-				err = rejectUnknownFields(v.List().Get(i).Message())
-			}
-		default:
-			err = rejectUnknownFields(v.Message())
-		}
+
+	var err error
+	m.Range(func(field protoreflect.FieldDescriptor, value protoreflect.Value) bool {
+		err = rejectUnknownNestedFields(field, value)
 		return err == nil
 	})
 	return err
+}
+
+// rejectUnknownNestedFields calls rejectUnknownFields for each message of package facts in one field's value.
+func rejectUnknownNestedFields(field protoreflect.FieldDescriptor, value protoreflect.Value) error {
+	nested := field.Message()
+	if nested == nil || field.IsMap() || nested.ParentFile().Package() != field.ParentFile().Package() {
+		return nil
+	}
+	if !field.IsList() {
+		return rejectUnknownFields(value.Message())
+	}
+
+	list := value.List()
+	for i := range list.Len() {
+		if err := rejectUnknownFields(list.Get(i).Message()); err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -6,8 +6,8 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// ForgetBatches ends a job permanently, and forgets its finished batches. The job's dead letters stay. ForgetBatches is not a
-// logged fact, so such a job may appear only in the last snapshot of a stopped coordinator.
+// ForgetBatches ends a job permanently, and forgets its finished batches. The job's dead letters stay. ForgetBatches is
+// not a logged fact, so such a job may appear only in the last snapshot of a stopped coordinator.
 func (job *Job) ForgetBatches(keepsResult bool) {
 	job.IsResumable = false
 	if !job.Phase.HasEnded() {
@@ -15,13 +15,15 @@ func (job *Job) ForgetBatches(keepsResult bool) {
 	}
 	job.ProgressBeforeRetry = nil
 	job.SuspendedRetry = nil
-	// All dead letters have been retried. Drop them, because their error messages may contain the values of
+
+	// If all dead letters have been retried, drop them, because their error messages may contain the values of
 	// variables.
 	if job.RetriedDeadLetters.PositionCount == job.DeadLetters.PositionCount {
 		job.DeadLetters = Stage{}
 		job.FailedRecordDeadLetters = batching.PositionSet{}
 		job.RetriedDeadLetters = batching.PositionSet{}
 	}
+
 	for i, stage := range job.Stages {
 		stage.DeadLetteredRanges = batching.PositionSet{}
 		stage.PastRoundTotals.DeadLetterCounters = nil
@@ -29,10 +31,11 @@ func (job *Job) ForgetBatches(keepsResult bool) {
 			stage.dropOutputs()
 		}
 	}
+
 	if stage := job.ResultStage(); stage != nil && !keepsResult {
 		// Mark the result as already read, so that a reader gets an error instead of an empty result.
 		job.ResultReadPosition = stage.DonePrefixEnd
 		job.ResultOutputsRead = max(job.ResultOutputsRead, 1)
 	}
-	job.setPlan(job.Plan)
+	job.setPlan(job.Plan) // trims the plan, because the job can't run again
 }

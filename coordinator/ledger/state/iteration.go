@@ -8,12 +8,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// An iteration is a loop over the stages from First to Last of a workpb.RepeatStep, and each pass is a round. A round
+// reads its input from the stage Before, and leaves its result in the stage After.
+//
 // All rounds of an iteration run the same stages of the plan, so neither the plan nor the state grows. As a
 // result, the same range stands for different work in each round. Each round therefore raises Job.RequiredFacts, which
 // voids the leases of earlier rounds.
 
-// CurrentRound returns the number of an iteration's current round, from 1. It counts the batches of the iteration's last
-// stage, which runs exactly one batch per round.
+// CurrentRound returns the number of an iteration's current round, from 1. It counts the batches of the iteration's
+// last stage, which runs exactly one batch per round.
 func (job *Job) CurrentRound(step *workpb.RepeatStep) uint32 {
 	return uint32(job.Stages[step.Last].PastRoundTotals.BatchCount) + 1
 }
@@ -24,7 +27,8 @@ func (job *Job) startNextRound(step *workpb.RepeatStep, requiredFacts uint64) {
 	old := job.Stages
 	input := old[step.Before]
 	result := old[step.After]
-	job.lastDroppedOutputs = append(job.lastDroppedOutputs, DroppedOutputs{int(step.Before), input.DoneRanges.List})
+
+	job.recordDroppedOutputs(int(step.Before), input)
 	input.PositionCount = result.PositionCount
 	input.LeaseHighWater = result.PositionCount
 	input.DonePrefixEnd = result.DonePrefixEnd
@@ -42,7 +46,7 @@ func (job *Job) startNextRound(step *workpb.RepeatStep, requiredFacts uint64) {
 		stage.DeadLetterPositions = old[n].DeadLetterPositions
 		stage.MaxBatchPositions = old[n].MaxBatchPositions
 		if n != step.After {
-			job.lastDroppedOutputs = append(job.lastDroppedOutputs, DroppedOutputs{int(n), old[n].DoneRanges.List})
+			job.recordDroppedOutputs(int(n), old[n])
 		}
 	}
 }
@@ -59,8 +63,11 @@ type StageTotals struct {
 func (stage *Stage) AllRoundTotals() StageTotals {
 	past := stage.PastRoundTotals
 	return StageTotals{
-		Counters: sumCounters(past.Counters, stage.Counters), DeadLetterCounters: sumCounters(past.DeadLetterCounters, stage.DeadLetterCounters),
-		BatchCount: past.BatchCount + stage.BatchCount, MergeCount: past.MergeCount + stage.MergeCount, TotalBatchTime: past.TotalBatchTime + stage.TotalBatchTime,
+		Counters:           sumCounters(past.Counters, stage.Counters),
+		DeadLetterCounters: sumCounters(past.DeadLetterCounters, stage.DeadLetterCounters),
+		BatchCount:         past.BatchCount + stage.BatchCount,
+		MergeCount:         past.MergeCount + stage.MergeCount,
+		TotalBatchTime:     past.TotalBatchTime + stage.TotalBatchTime,
 	}
 }
 
@@ -76,18 +83,22 @@ func (stage *Stage) hasDeadLetteredRanges() bool {
 	return stage.DeadLetteredRanges.PositionCount > 0 || stage.PastRoundTotals.DeadLetterCounters != nil
 }
 
-// markReadsOfNextRounds sets read[n] for each stage n whose outputs are needed if an iteration runs another round.
+// markReadsOfNextRounds sets willBeRead[n] for each stage n whose outputs are needed if an iteration runs another
+// round.
 func (job *Job) markReadsOfNextRounds(willBeRead []bool) {
 	for _, s := range job.Plan.Stages {
 		step := model.RepeatStep(s)
 		if step == nil || job.Stages[step.Last].IsComplete() {
 			continue
 		}
+
 		willBeRead[step.After] = true
 		for n := step.First; n <= step.Last; n++ {
 			for _, r := range model.StageReads(job.Plan, int(n)) {
 				for _, from := range r.Stages {
-					willBeRead[from] = willBeRead[from] || from < step.First && from != step.Before
+					if from < step.First && from != step.Before { // computed once, before the iteration
+						willBeRead[from] = true
+					}
 				}
 			}
 		}
@@ -100,7 +111,8 @@ func (job *Job) firstDynamicStage() int {
 	for i, s := range job.Plan.Stages {
 		if step := model.RepeatStep(s); step != nil {
 			return int(step.Before)
-		} else if s.Replans {
+		}
+		if s.Replans {
 			return i + 1
 		}
 	}
@@ -109,5 +121,6 @@ func (job *Job) firstDynamicStage() int {
 
 // MayRewriteOutputs reports whether a stage may run again, and write new objects to its folder in the store.
 func (job *Job) MayRewriteOutputs(index int) bool {
-	return job.MayRestartWithWiderTypes() || job.mayUseShuffleServers() || job.HasLocalOutputs() || model.EnclosingIteration(job.Plan, index) != nil
+	mayRestart := job.MayRestartWithWiderTypes() || job.mayUseShuffleServers() || job.HasLocalOutputs()
+	return mayRestart || model.EnclosingIteration(job.Plan, index) != nil
 }

@@ -14,13 +14,14 @@ import (
 // scheduling work for each lease. It also bounds the outputs that wait in the store for their readers.
 const maxOpenStages = 32
 
-// OpenStages returns the indexes of the stages whose batches may run now, in ascending order. The first incomplete stage
-// is always open.
+// OpenStages returns the indexes of the stages whose batches may run now, in ascending order. The first incomplete
+// stage is always open.
 func (job *Job) OpenStages() []int {
 	first, stage := job.FirstIncompleteStage()
 	if stage == nil {
 		return nil
 	}
+
 	open := []int{first}
 	for n := first + 1; n < min(first+maxOpenStages, len(job.Stages)); n++ {
 		if job.canOpenConcurrently(first, n) {
@@ -36,17 +37,18 @@ func (job *Job) IsStageOpen(index int) bool {
 	return index == first || index > first && job.canOpenConcurrently(first, index)
 }
 
-// canOpenConcurrently reports whether a later stage may run at the same time as the first incomplete stage. The argument
-// first is the index of that incomplete stage.
+// canOpenConcurrently reports whether a later stage may run at the same time as the first incomplete stage. The
+// argument first is the index of that incomplete stage.
 func (job *Job) canOpenConcurrently(first, index int) bool {
 	switch {
 	case index >= first+maxOpenStages, job.Stages[index].IsComplete():
 		return false
-	case job.Stages[index].InputStillGrowing:
+	case job.Stages[index].InputStillGrowing: // a consumer in a pipeline is open whenever its producer is
 		return index-1 == first || job.canOpenConcurrently(first, index-1)
 	case job.stageRunsAlone(index):
 		return false
 	}
+
 	for n := first; n < index; n++ {
 		if !job.Stages[n].IsComplete() && job.stageWaitsFor(index, n) {
 			return false

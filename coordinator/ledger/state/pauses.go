@@ -18,8 +18,8 @@ func (p PauseClock) TotalUntil(at model.Time) model.Duration {
 	return p.PastTotal + max(at.Sub(p.PausedAt), 0)
 }
 
-// delayPauseStart notes that a batch has finished. Batches that were already running continue after the job is paused, so
-// the pause is measured from the end of the last such batch.
+// delayPauseStart records that a batch has finished. Batches that were already running continue after the job is
+// paused, so the pause is measured from the end of the last such batch.
 func (p *PauseClock) delayPauseStart(at model.Time) {
 	if p.PausedAt != 0 {
 		p.PausedAt = max(p.PausedAt, at)

@@ -31,15 +31,17 @@ func (job *Job) LastPipelineStage(index int) int {
 	return index
 }
 
-// advancePipelineQueues updates the queues of a pipeline after one of its stages has finished a range. The argument front is the
-// stage's Front before that range was finished.
+// advancePipelineQueues updates the queues of a pipeline after one of its stages has finished a range. oldPrefixEnd is
+// the stage's DonePrefixEnd before that range was finished.
 func (job *Job) advancePipelineQueues(r model.Range, oldPrefixEnd model.Position) {
 	stage := job.Stages[r.Stage]
 	job.dequeueProcessedInputs(stage, oldPrefixEnd, stage.DonePrefixEnd)
+
 	if job.IsPipelineProducer(r.Stage) {
-		job.enqueueProducerOutputs(stage, job.Stages[r.Stage+1], oldPrefixEnd, stage.DonePrefixEnd)
-		if job.DeliversUnordered(job.LastPipelineStage(r.Stage)) {
-			job.enqueueProducerOutputs(stage, job.Stages[r.Stage+1], r.From, r.To)
+		consumer := job.Stages[r.Stage+1]
+		job.enqueueProducerOutputs(stage, consumer, oldPrefixEnd, stage.DonePrefixEnd)
+		if job.DeliversUnordered(job.LastPipelineStage(r.Stage)) { // the output need not wait for earlier ones
+			job.enqueueProducerOutputs(stage, consumer, r.From, r.To)
 		}
 	}
 	job.updateInputStillGrowing()
@@ -50,79 +52,85 @@ func (job *Job) enqueueProducerOutputs(producer, consumer *Stage, from, to model
 	first := producer.DoneRanges.FirstEndingAfter(from)
 	end := producer.DoneRanges.FirstEndingAfter(to)
 	for i := first; i < end; i++ {
-		x := &producer.DoneRanges.List[i]
-		if n := CappedOutputRecords(x.Value); n > 0 {
-			consumer.InputQueue.Insert(consumer.PositionCount, consumer.PositionCount+n, x.Value)
-			consumer.PositionCount += n
+		done := &producer.DoneRanges.List[i]
+		if records := CappedOutputRecords(done.Value); records > 0 {
+			consumer.InputQueue.Insert(consumer.PositionCount, consumer.PositionCount+records, done.Value)
+			consumer.PositionCount += records
 		} else {
-			job.lastConsumedOutputs = append(job.lastConsumedOutputs, *x)
+			job.lastConsumedOutputs = append(job.lastConsumedOutputs, *done)
 		}
-		producer.OutputBytes -= x.Value.GetBytes()
-		x.Value = nil
+		producer.OutputBytes -= done.Value.GetBytes()
+		done.Value = nil
 	}
+
+	// The producer's ranges have no outputs now, so they can be joined. Go backwards, because joining shifts the list.
 	for i := end; i >= first; i-- {
 		producer.tryCoalesceWithNext(i - 1)
 	}
 	consumer.LeaseHighWater = consumer.PositionCount
 }
 
-// dequeueProcessedInputs removes the processed inputs from a stage's queue. These are the inputs that end in the range (from,
-// to]. It keeps any input with records that were dead-lettered, because a retry of dead letters needs it.
+// dequeueProcessedInputs removes the processed inputs from a stage's queue. These are the inputs that end in the range
+// (from, to]. It keeps any input with records that were dead-lettered, because a retry of dead letters needs it.
 func (job *Job) dequeueProcessedInputs(stage *Stage, from, to model.Position) {
-	for i := stage.InputQueue.FirstEndingAfter(from); i < len(stage.InputQueue.List) && stage.InputQueue.List[i].To <= to; {
-		if x := stage.InputQueue.List[i]; stage.DeadLetteredRanges.Overlaps(x.From, x.To) {
+	queue := &stage.InputQueue
+	for i := queue.FirstEndingAfter(from); i < len(queue.List) && queue.List[i].To <= to; {
+		input := queue.List[i]
+		if stage.DeadLetteredRanges.Overlaps(input.From, input.To) {
 			i++
-		} else {
-			job.lastConsumedOutputs = append(job.lastConsumedOutputs, x)
-			stage.InputQueue.RemoveByIndex(i, i+1)
+			continue
 		}
+		job.lastConsumedOutputs = append(job.lastConsumedOutputs, input)
+		queue.RemoveByIndex(i, i+1)
 	}
 }
 
-// QueuedRecords estimates how many records in a stage's queue lie beyond its Front.
+// QueuedRecords estimates how many records in a stage's queue lie beyond its done prefix.
 func (stage *Stage) QueuedRecords() model.Position {
 	return min(stage.PositionCount-stage.DonePrefixEnd, stage.InputQueue.PositionCount)
 }
 
-// LastConsumedOutputs returns the outputs that the job's latest RangeDone fact has dropped from a pipeline. During a retry of
-// dead letters, it leaves out the outputs that the job would need again if the retry failed.
+// LastConsumedOutputs returns the outputs that the job's latest RangeDone fact has dropped from a pipeline. During a
+// retry of dead letters, it leaves out the outputs that the job would need again if the retry failed.
 func (job *Job) LastConsumedOutputs() []OutputSpan {
 	return slices.DeleteFunc(slices.Clone(job.lastConsumedOutputs), func(x OutputSpan) bool {
 		return isObjectQueued(job.ProgressBeforeRetry.stagesOrNil(), x.Value.GetObject())
 	})
 }
 
-// updateInputStillGrowing updates the Growing field of every stage.
+// updateInputStillGrowing updates the InputStillGrowing field of every stage.
 func (job *Job) updateInputStillGrowing() {
 	for n, stage := range job.Stages {
 		stage.InputStillGrowing = job.IsPipelineConsumer(n) && !job.Stages[n-1].IsComplete()
 	}
 }
 
-// endStageEarly ends a stage early, at the end of its finished prefix (Stage.DonePrefixEnd). It also ends the stages that feed
-// this stage.
+// endStageEarly ends a stage early, at the end of its finished prefix (Stage.DonePrefixEnd). It also ends the stages
+// that feed this stage.
 func (job *Job) endStageEarly(index int) {
 	stage := job.Stages[index]
 	stage.truncateToDonePrefix()
 	if job.IsPipelineConsumer(index) {
-		job.dequeueProcessedInputs(stage, stage.DonePrefixEnd, 1<<62)
+		const endOfQueue = 1 << 62 // beyond every position
+		job.dequeueProcessedInputs(stage, stage.DonePrefixEnd, endOfQueue)
 		job.endStageEarly(index - 1)
 	}
 }
 
-// ExpectedPositionCount estimates the final width of a stage.
+// ExpectedPositionCount estimates how many positions a stage will finally have. For a consumer whose input is still
+// growing, it extrapolates from the records that the producer has emitted so far.
 func (job *Job) ExpectedPositionCount(index int) float64 {
 	stage := job.Stages[index]
 	if !stage.InputStillGrowing || stage.PositionCount == 0 {
 		return float64(stage.PositionCount)
 	}
 	producer := job.Stages[index-1]
-	made := float64(max(producer.Counters.GetRecordsOut(), int64(stage.PositionCount)))
-	return made * job.ExpectedPositionCount(index-1) / float64(max(producer.DoneRanges.PositionCount, 1))
+	produced := float64(max(producer.Counters.GetRecordsOut(), int64(stage.PositionCount)))
+	return produced * job.ExpectedPositionCount(index-1) / float64(max(producer.DoneRanges.PositionCount, 1))
 }
 
-// RetryAppendsToPipeline reports whether a retry of dead letters would append records to the end of a pipeline's queue. The
-// consumer would then get these records out of their original order.
+// RetryAppendsToPipeline reports whether a retry of dead letters would append records to the end of a pipeline's queue.
+// The consumer would then get these records out of their original order.
 func (job *Job) RetryAppendsToPipeline() bool {
 	for n, stage := range job.Stages {
 		if job.IsPipelineProducer(n) && stage.hasDeadLetteredRanges() {
@@ -135,5 +143,6 @@ func (job *Job) RetryAppendsToPipeline() bool {
 // isObjectQueued reports whether an object is in the queue of any of the given stages.
 func isObjectQueued(stages []*Stage, object string) bool {
 	isObject := func(x OutputSpan) bool { return x.Value.GetObject() == object }
-	return object != "" && slices.ContainsFunc(stages, func(stage *Stage) bool { return slices.ContainsFunc(stage.InputQueue.List, isObject) })
+	isQueuedIn := func(stage *Stage) bool { return slices.ContainsFunc(stage.InputQueue.List, isObject) }
+	return object != "" && slices.ContainsFunc(stages, isQueuedIn)
 }

@@ -35,6 +35,7 @@ func (s *State) ObsoleteReason(kind model.LeaseKind, r model.Range) string {
 	if err != nil {
 		return "it is no longer needed"
 	}
+
 	switch {
 	case !job.stageAcceptsLeaseKind(r.Stage, kind):
 		return "it is none of that kind"
@@ -50,8 +51,8 @@ func (s *State) ObsoleteReason(kind model.LeaseKind, r model.Range) string {
 	return ""
 }
 
-// stageAcceptsLeaseKind reports whether the log may have facts about leases of the given kind in a stage. The leases of a
-// stream's executors never lead to facts.
+// stageAcceptsLeaseKind reports whether the log may have facts about leases of the given kind in a stage. The leases of
+// a stream's executors never lead to facts.
 func (job *Job) stageAcceptsLeaseKind(index int, kind model.LeaseKind) bool {
 	switch {
 	case index == 0 || kind == model.KindPlan:
@@ -83,25 +84,28 @@ func (s *State) findStage(r model.Range) *Stage {
 	return stage
 }
 
-// ReferencesOutput reports whether the job still refers to an object as the output of a done range. Outputs from before a
-// running retry are included, because the job needs them again if the retry fails. So are the outputs of a failed
+// ReferencesOutput reports whether the job still refers to an object as the output of a done range. Outputs from before
+// a running retry are included, because the job needs them again if the retry fails. So are the outputs of a failed
 // retry that may be continued (Job.SuspendedRetry).
 func (s *State) ReferencesOutput(r model.Range, object string) bool {
 	if stage := s.findStage(r); stage != nil && stage.referencesOutput(r.From, object) {
 		return true
 	}
+
 	job := s.Job(r.Job)
 	if job == nil {
 		return false
 	}
-	if step := model.EnclosingIteration(job.Plan, r.Stage); step != nil && job.Stages[step.Before].referencesOutput(r.From, object) {
+	step := model.EnclosingIteration(job.Plan, r.Stage)
+	if step != nil && job.Stages[step.Before].referencesOutput(r.From, object) {
 		return true // the output has become the input of the iteration's next round
 	}
-	others := cmp.Or(job.ProgressBeforeRetry, job.SuspendedRetry).stagesOrNil()
-	if isObjectQueued(job.Stages, object) || isObjectQueued(others, object) {
+
+	savedStages := cmp.Or(job.ProgressBeforeRetry, job.SuspendedRetry).stagesOrNil()
+	if isObjectQueued(job.Stages, object) || isObjectQueued(savedStages, object) {
 		return true
 	}
-	return r.Stage < len(others) && others[r.Stage].referencesOutput(r.From, object)
+	return r.Stage < len(savedStages) && savedStages[r.Stage].referencesOutput(r.From, object)
 }
 
 func (stage *Stage) referencesOutput(at model.Position, object string) bool {
@@ -111,21 +115,20 @@ func (stage *Stage) referencesOutput(at model.Position, object string) bool {
 
 // ReferencesDeadLetterObject reports whether the job still keeps dead letters in the given object.
 func (s *State) ReferencesDeadLetterObject(id model.JobID, object string) bool {
-	if job := s.jobsByID[id]; job != nil && object != "" {
-		for _, x := range job.DeadLetters.DoneRanges.List {
-			if x.Value.GetObject() == object {
-				return true
-			}
-		}
+	job := s.jobsByID[id]
+	if job == nil || object == "" {
+		return false
 	}
-	return false
+	return slices.ContainsFunc(job.DeadLetters.DoneRanges.List, func(x OutputSpan) bool { return x.Value.GetObject() == object })
 }
 
-// alignsWithDoneRanges reports whether [from, to) starts at the start of a done range, and ends at the end of a done range.
+// alignsWithDoneRanges reports whether [from, to) starts at the start of a done range, and ends at the end of a done
+// range.
 func (stage *Stage) alignsWithDoneRanges(from, to model.Position) bool {
-	i := stage.DoneRanges.FirstEndingAfter(from)
-	j := stage.DoneRanges.FirstEndingAfter(to - 1)
-	return j < len(stage.DoneRanges.List) && stage.DoneRanges.List[i].From == from && stage.DoneRanges.List[j].To == to
+	done := stage.DoneRanges.List
+	first := stage.DoneRanges.FirstEndingAfter(from)
+	last := stage.DoneRanges.FirstEndingAfter(to - 1)
+	return last < len(done) && done[first].From == from && done[last].To == to
 }
 
 // isMerged reports whether [from, to) is already a single done range, so that there is nothing to merge. Keyed
@@ -135,13 +138,15 @@ func (stage *Stage) isMerged(from, to model.Position) bool {
 	return x != nil && (x.Value.GetKind() != workpb.OutputKind_OUTPUT_KIND_KEYED || x.Value.GetBatchCount() <= 1)
 }
 
-// applyRangeDone applies a RangeDone fact. The argument requiredFacts is the number of facts up to and including this one.
+// applyRangeDone applies a RangeDone fact. The argument requiredFacts is the number of facts up to and including this
+// one.
 func (job *Job) applyRangeDone(f *facts.RangeDone, requiredFacts uint64) error {
 	r := model.RangeFromProto(f.Range)
 	stage, err := job.stageForRange(r)
 	if err != nil {
 		return err
 	}
+
 	job.lastDroppedOutputs = nil
 	job.lastConsumedOutputs = nil
 	if f.Kind == model.KindMerge {
@@ -150,39 +155,58 @@ func (job *Job) applyRangeDone(f *facts.RangeDone, requiredFacts uint64) error {
 	if stage.DoneRanges.Overlaps(r.From, r.To) {
 		return fmt.Errorf("positions %d to %d of stage %d of job %d are done twice", r.From, r.To, r.Stage, job.ID)
 	}
+
 	job.recordDoneRangeTotals(stage, r, f)
 	if r.Stage > 0 && job.StagePlan(r.Stage).Cut.GetSerial() {
 		stage.dropOutputsUpTo(r.From) // the new checkpoint replaces the earlier ones
 		job.WorkerCrashCount = 0
 	}
+
 	oldPrefixEnd := stage.DonePrefixEnd
 	stage.insertDoneRange(r.From, r.To, f.Output)
 	if job.IsInPipeline(r.Stage) {
 		job.advancePipelineQueues(r, oldPrefixEnd)
 	}
+
 	if r.Stage == 0 {
 		if err := job.installPlan(f.Plan); err != nil {
 			return err
 		}
-	} else if step := model.RepeatStep(job.StagePlan(r.Stage)); step != nil {
-		if !f.IsLast && job.CurrentRound(step) < step.MaxRounds {
-			job.startNextRound(step, requiredFacts)
-		}
-	} else if f.Plan != nil && job.StagePlan(r.Stage).Replans {
-		job.replaceTailStages(r.Stage, f.Plan)
-	} else if limit := job.StagePlan(r.Stage).PrefixLimit; f.IsLast || limit != nil && stage.DonePrefixRecords >= *limit {
-		job.endStageEarly(r.Stage)
+	} else {
+		job.applyStageControlFlow(r.Stage, f, requiredFacts)
 	}
-	if stage.IsComplete() && f.JobEnd != nil {
+
+	if !stage.IsComplete() {
+		return nil
+	}
+	if f.JobEnd != nil {
 		return job.applyJobEnded(f.JobEnd)
 	}
-	if stage.IsComplete() {
-		job.advancePastCompletedStage(model.Time(f.At))
-	}
+	job.advancePastCompletedStage(model.Time(f.At))
 	return nil
 }
 
-// recordDoneRangeTotals adds a finished range's counters, times and bad records to its stage and job, and forgets its failures.
+// applyStageControlFlow handles a finished range that changes which work remains: it may start another round of an
+// iteration, replace the later stages, or end its own stage early. Most ranges do none of these.
+func (job *Job) applyStageControlFlow(index int, f *facts.RangeDone, requiredFacts uint64) {
+	plan := job.StagePlan(index)
+	step := model.RepeatStep(plan)
+	reachedLimit := plan.PrefixLimit != nil && job.Stages[index].DonePrefixRecords >= *plan.PrefixLimit
+
+	switch {
+	case step != nil:
+		if !f.IsLast && job.CurrentRound(step) < step.MaxRounds {
+			job.startNextRound(step, requiredFacts)
+		}
+	case f.Plan != nil && plan.Replans:
+		job.replaceTailStages(index, f.Plan)
+	case f.IsLast || reachedLimit:
+		job.endStageEarly(index)
+	}
+}
+
+// recordDoneRangeTotals adds a finished range's counters, times and bad records to its stage and job, and forgets its
+// failures.
 func (job *Job) recordDoneRangeTotals(stage *Stage, r model.Range, f *facts.RangeDone) {
 	job.UserVisibleRetries += int64(f.CallRetries)
 	if f.Kind == model.KindDeadLetter {
@@ -191,6 +215,7 @@ func (job *Job) recordDoneRangeTotals(stage *Stage, r model.Range, f *facts.Rang
 	stage.FailedRanges.RemoveOverlapping(r.From, r.To)
 	stage.AtMostOnceStarts.RemoveOverlapping(r.From, r.To)
 	job.SlotTime.Add(model.SlotTimeFromProto(f.SlotTime))
+
 	firstDeadLetter := job.DeadLetters.appendOutput(f.DeadLetters)
 	stage.DeadLetterPositions.Add(firstDeadLetter, job.DeadLetters.PositionCount)
 	switch f.Kind {
@@ -204,10 +229,12 @@ func (job *Job) recordDoneRangeTotals(stage *Stage, r model.Range, f *facts.Rang
 			stage.ExemptBadRecords += f.Counters.GetRecordsSkipped()
 		}
 	}
+
 	stage.Counters = model.AddCounters(stage.Counters, f.Counters)
 	job.PauseClock.delayPauseStart(model.Time(f.At))
 	stage.BatchCount++
 	stage.TotalBatchTime += f.Elapsed.AsDuration()
+
 	reports := &job.SkippedRecordReports
 	if f.Kind == model.KindDeadLetter {
 		reports = &job.FailedRecordReports
@@ -235,6 +262,7 @@ func (job *Job) advancePastCompletedStage(at model.Time) {
 	job.sizeStageFromInputRecords()
 	current, stage := job.FirstIncompleteStage()
 	job.dropUnneededOutputs(current)
+
 	switch {
 	case stage == nil || current > 0 && job.PlanOnly:
 		job.markEnded(PhaseDone, at, nil)
@@ -249,10 +277,13 @@ func (job *Job) advancePastCompletedStage(at model.Time) {
 func (stage *Stage) insertDoneRange(from, to model.Position, out *workpb.Output) {
 	i := stage.DoneRanges.Insert(from, to, out)
 	stage.addOutputToTotals(out)
+
+	// If the range has closed a gap, the done prefix extends over it and over the done ranges that follow.
 	for n := i; n < len(stage.DoneRanges.List) && stage.DoneRanges.List[n].From == stage.DonePrefixEnd; n++ {
 		stage.DonePrefixRecords += stage.DoneRanges.List[n].Value.GetRecords()
 		stage.DonePrefixEnd = stage.DoneRanges.List[n].To
 	}
+
 	stage.tryCoalesceWithNext(i)
 	stage.tryCoalesceWithNext(i - 1)
 }
@@ -263,8 +294,8 @@ func (stage *Stage) addOutputToTotals(out *workpb.Output) {
 	stage.HasLocalOutputs = stage.HasLocalOutputs || out.GetShuffleServer() != nil
 }
 
-// MaxInlineGroupBytes is the maximum size of an inline group, in bytes. An inline group is a series of small outputs that are concatenated in
-// the ledger's state. A full inline group is moved to an object in the store.
+// MaxInlineGroupBytes is the maximum size of an inline group, in bytes. An inline group is a series of small outputs
+// that are concatenated in the ledger's state. A full inline group is moved to an object in the store.
 const MaxInlineGroupBytes = 1 << 20
 
 // canAppendInline reports whether more data may be appended to an output: the output must be inline, and smaller than
@@ -273,22 +304,24 @@ func canAppendInline(o *workpb.Output) bool {
 	return o.Object == "" && len(o.InlineData) < MaxInlineGroupBytes
 }
 
-// tryCoalesceWithNext joins the done ranges i and i+1 into one, if possible. The ranges must be adjacent. In addition, one of
-// them must have no output, or both outputs must be small.
+// tryCoalesceWithNext joins the done ranges i and i+1 into one, if possible. The ranges must be adjacent. In addition,
+// one of them must have no output, or both outputs must be small.
 func (stage *Stage) tryCoalesceWithNext(i int) {
 	list := stage.DoneRanges.List
 	if i < 0 || i+1 >= len(list) || list[i].To != list[i+1].From {
 		return
 	}
+
+	// Choose the output of the joined range, or return if the ranges must stay apart.
 	a := list[i].Value
 	b := list[i+1].Value
 	switch {
-	case stage.DeadLetteredRanges.Overlaps(list[i].From, list[i+1].To): // keep dead-lettered ranges separate, because a retry may undo them
+	case stage.DeadLetteredRanges.Overlaps(list[i].From, list[i+1].To): // a retry must be able to undo just that range
 		return
-	case a == nil && b == nil:
+	case a == nil && b == nil: // the joined range has no output either
 	case stage.KeepsOutputsSeparate:
 		return
-	case b == nil:
+	case b == nil: // the joined range keeps a
 	case a == nil:
 		list[i].Value = b
 	case !canAppendInline(a) || !canAppendInline(b):
@@ -309,17 +342,18 @@ func (stage *Stage) tryCoalesceWithNext(i int) {
 func (stage *Stage) absorbNextRange(i int) {
 	list := stage.DoneRanges.List
 	to := list[i+1].To
-	stage.DoneRanges.PositionCount += to - list[i].To // cancels out the subtraction in Remove below
+	stage.DoneRanges.PositionCount += to - list[i].To // cancels out the subtraction in RemoveByIndex below
 	list[i].To = to
 	stage.DoneRanges.RemoveByIndex(i+1, i+2)
 }
 
-// truncateToDonePrefix ends a stage early, at the end of its finished prefix (Front). It discards all work after that position.
+// truncateToDonePrefix ends a stage early, at the end of its finished prefix. It discards all work after that position.
 func (stage *Stage) truncateToDonePrefix() {
 	i := stage.DoneRanges.FirstEndingAfter(stage.DonePrefixEnd)
 	for _, x := range stage.DoneRanges.List[i:] {
 		stage.OutputBytes -= x.Value.GetBytes()
 	}
+
 	stage.DoneRanges.RemoveByIndex(i, len(stage.DoneRanges.List))
 	stage.FailedRanges.RemoveOverlapping(stage.DonePrefixEnd, stage.PositionCount)
 	stage.DeadLetteredRanges.Subtract(stage.DonePrefixEnd, stage.PositionCount)
@@ -334,6 +368,8 @@ func (stage *Stage) dropOutputs() {
 	if stage.OutputBytes == 0 && len(stage.DoneRanges.List) <= 1 {
 		return
 	}
+
+	// Without outputs, all adjacent ranges can be joined.
 	done := batching.Spans[*workpb.Output]{}
 	for _, x := range stage.DoneRanges.List {
 		if n := len(done.List); n > 0 && done.List[n-1].To == x.From {
@@ -352,12 +388,14 @@ func (stage *Stage) replaceWithMergedOutput(r model.Range, out *workpb.Output) e
 	if !stage.alignsWithDoneRanges(r.From, r.To) {
 		return fmt.Errorf("outputs of stage %d of job %d are merged that are not there", r.Stage, r.Job)
 	}
-	i := stage.DoneRanges.FirstEndingAfter(r.From)
-	j := stage.DoneRanges.FirstEndingAfter(r.To - 1)
-	for _, x := range stage.DoneRanges.List[i : j+1] {
+
+	first := stage.DoneRanges.FirstEndingAfter(r.From)
+	end := stage.DoneRanges.FirstEndingAfter(r.To-1) + 1
+	for _, x := range stage.DoneRanges.List[first:end] {
 		stage.OutputBytes -= x.Value.GetBytes()
 	}
-	stage.DoneRanges.RemoveByIndex(i, j+1)
+	stage.DoneRanges.RemoveByIndex(first, end)
+
 	stage.DoneRanges.Insert(r.From, r.To, out)
 	stage.addOutputToTotals(out)
 	stage.MergeCount++
@@ -365,13 +403,17 @@ func (stage *Stage) replaceWithMergedOutput(r model.Range, out *workpb.Output) e
 }
 
 // takeRangeFailure removes and returns a range's failure record, so that the caller can replace it.
-func (job *Job) takeRangeFailure(r model.Range) (stage *Stage, failure RangeFailure, err error) {
-	if stage, err = job.stageForRange(r); err != nil {
-		return nil, failure, err
+func (job *Job) takeRangeFailure(r model.Range) (*Stage, RangeFailure, error) {
+	stage, err := job.stageForRange(r)
+	if err != nil {
+		return nil, RangeFailure{}, err
 	}
 	if stage.DoneRanges.Overlaps(r.From, r.To) {
-		return nil, failure, fmt.Errorf("positions %d to %d of stage %d of job %d fail, and some are done", r.From, r.To, r.Stage, job.ID)
+		return nil, RangeFailure{}, fmt.Errorf("positions %d to %d of stage %d of job %d fail, and some are done",
+			r.From, r.To, r.Stage, job.ID)
 	}
+
+	var failure RangeFailure
 	if x := stage.FailedRanges.FindExact(r.From, r.To); x != nil {
 		failure = x.Value
 	}
@@ -386,14 +428,45 @@ func (job *Job) applyRangeFailed(f *facts.RangeFailed) error {
 	if err != nil {
 		return err
 	}
-	from := r.From
-	to := r.To
-	if f.UsesAttempt {
-		failure.AttemptsUsed++
-		if !f.ItemRetriesExhausted || job.StagePlan(r.Stage).GetCalls().GetRetries() > 0 {
-			job.RetriedAttempts++
+
+	job.UserVisibleRetries += int64(f.CallRetries)
+	if f.UsesAttempt && !f.ItemRetriesExhausted {
+		job.UserVisibleRetries++
+	}
+	if f.UsesAttempt && (!f.ItemRetriesExhausted || job.StagePlan(r.Stage).GetCalls().GetRetries() > 0) {
+		job.RetriedAttempts++
+	}
+
+	failure.recordAttempt(f)
+	stage.FailedRanges.Insert(r.From, r.To, failure)
+
+	// After a batch has run out of memory, the stage's new batches are at most half as large.
+	if f.Class == model.ClassKilledMemory {
+		halfSize := max((r.To-r.From)/2, 1)
+		if stage.MaxBatchPositions == 0 || halfSize < stage.MaxBatchPositions {
+			stage.MaxBatchPositions = halfSize
 		}
 	}
+	return nil
+}
+
+// recordAttempt adds a failed attempt to the range's history.
+func (failure *RangeFailure) recordAttempt(f *facts.RangeFailed) {
+	if f.UsesAttempt {
+		failure.AttemptsUsed++
+	}
+	if f.ItemRetriesExhausted {
+		failure.ExtraAttemptState = ExtraAttemptGranted
+		if f.UsesAttempt {
+			failure.ExtraAttemptState = NoAttemptLeft
+		}
+	}
+	if f.HostToAvoid != "" {
+		failure.HostToAvoid = f.HostToAvoid
+	}
+
+	// Remember the fence, so that a repeated report isn't counted twice. The parts of a split range share the list,
+	// so it is clipped before each append.
 	if (f.UsesAttempt || f.ItemRetriesExhausted) && f.Fence.GetLeaseNumber() > 0 {
 		failure.LoggedFences = append(slices.Clip(failure.LoggedFences), model.FenceFromProto(f.Fence))
 	}
@@ -401,18 +474,7 @@ func (job *Job) applyRangeFailed(f *facts.RangeFailed) error {
 		failure.PostponedRetry = f.PostponedRetry
 		failure.LoggedFences = append(slices.Clip(failure.LoggedFences), model.FenceFromProto(f.Fence))
 	}
-	if f.HostToAvoid != "" {
-		failure.HostToAvoid = f.HostToAvoid
-	}
-	job.UserVisibleRetries += int64(f.CallRetries)
-	switch {
-	case f.ItemRetriesExhausted && f.UsesAttempt:
-		failure.ExtraAttemptState = NoAttemptLeft
-	case f.ItemRetriesExhausted:
-		failure.ExtraAttemptState = ExtraAttemptGranted
-	case f.UsesAttempt:
-		job.UserVisibleRetries++
-	}
+
 	if failure.Detail == nil || f.ItemRetriesExhausted || model.ShouldReplaceFailure(failure.Class, f.UsesAttempt) {
 		failure.Class = f.Class
 		failure.Detail = f.Detail
@@ -420,15 +482,9 @@ func (job *Job) applyRangeFailed(f *facts.RangeFailed) error {
 	// The range must still run alone only if its lease expired. Any other kind of failure shows that the worker
 	// didn't crash.
 	failure.NeedsIsolation = failure.NeedsIsolation && f.Class == model.ClassExpired
-	stage.FailedRanges.Insert(from, to, failure)
-	if f.Class == model.ClassKilledMemory {
-		if halfSize := max((to-from)/2, 1); stage.MaxBatchPositions == 0 || halfSize < stage.MaxBatchPositions {
-			stage.MaxBatchPositions = halfSize
-		}
-	}
-	return nil
 }
 
+// applyRangeStarted records the start of a batch that must not run twice. A fact without a worker clears the record.
 func (job *Job) applyRangeStarted(f *facts.RangeStarted) error {
 	r := model.RangeFromProto(f.Range)
 	stage, err := job.stageForRange(r)
@@ -442,9 +498,9 @@ func (job *Job) applyRangeStarted(f *facts.RangeStarted) error {
 	return nil
 }
 
-// uncountFinalFailure corrects Job.UserVisibleRetries when the ledger gives up on a batch. The batch's last failure was counted as a
-// retry, but won't be retried. Failed calls need no correction, because they are counted only when they are
-// retried.
+// uncountFinalFailure corrects Job.UserVisibleRetries when the ledger gives up on a batch. The batch's last failure was
+// counted as a retry, but won't be retried. Failed calls need no correction, because they are counted only when they
+// are retried.
 func (job *Job) uncountFinalFailure(r model.Range) {
 	stage, err := job.stageForRange(r)
 	if err != nil {
@@ -479,11 +535,13 @@ func (job *Job) applyRangeSplit(f *facts.RangeSplit) error {
 	if err != nil {
 		return err
 	}
+
 	from := f.Range.From
 	to := f.Range.To
 	for _, at := range append(slices.Clone(f.SplitPoints), to) {
 		if at <= from || at > to {
-			return fmt.Errorf("positions %d to %d of stage %d of job %d are split at %d", f.Range.From, to, f.Range.Stage, job.ID, f.SplitPoints)
+			return fmt.Errorf("positions %d to %d of stage %d of job %d are split at %d",
+				f.Range.From, to, f.Range.Stage, job.ID, f.SplitPoints)
 		}
 		stage.FailedRanges.Insert(model.Position(from), model.Position(at), failure)
 		from = at
@@ -494,45 +552,61 @@ func (job *Job) applyRangeSplit(f *facts.RangeSplit) error {
 // DeadLetterStage is the stage number under which dead letters are stored.
 const DeadLetterStage = output.LetterStage
 
+// applyOutputsPacked replaces an inline group by the object to which it was moved. It does nothing if the job no longer
+// has that group.
 func (job *Job) applyOutputsPacked(f *facts.OutputsPacked) error {
-	x, err := job.findInlineGroup(model.RangeFromProto(f.Range))
-	if x != nil {
-		o := model.ShallowCopy(x.Value)
-		o.Object = f.Object
-		o.ObjectBytes = int64(len(o.InlineData))
-		o.InlineData = nil
-		x.Value = o
+	r := model.RangeFromProto(f.Range)
+	stage, err := job.stageOrDeadLetters(r)
+	if err != nil {
+		return err
 	}
-	return err
+	group := stage.findInlineGroup(r)
+	if group == nil {
+		return nil
+	}
+
+	packed := model.ShallowCopy(group.Value)
+	packed.Object = f.Object
+	packed.ObjectBytes = int64(len(packed.InlineData))
+	packed.InlineData = nil
+	group.Value = packed
+	return nil
 }
 
 // InlineData returns a range's inline data, or nil.
 func (job *Job) InlineData(r model.Range) []byte {
-	if x, _ := job.findInlineGroup(r); x != nil {
-		return x.Value.InlineData
+	stage, err := job.stageOrDeadLetters(r)
+	if err != nil {
+		return nil
+	}
+	if group := stage.findInlineGroup(r); group != nil {
+		return group.Value.InlineData
 	}
 	return nil
 }
 
-// findInlineGroup returns the done span that holds a range's inline output, or nil. The span may be wider than the range,
-// because neighbouring ranges without output may have been joined to it.
-func (job *Job) findInlineGroup(r model.Range) (*OutputSpan, error) {
-	stage := &job.DeadLetters
-	err := error(nil)
-	if r.Stage != DeadLetterStage {
-		stage, err = job.stageForRange(r)
+// stageOrDeadLetters is like stageForRange, but also accepts a range of DeadLetterStage.
+func (job *Job) stageOrDeadLetters(r model.Range) (*Stage, error) {
+	if r.Stage == DeadLetterStage {
+		return &job.DeadLetters, nil
 	}
-	if err != nil {
-		return nil, err
-	}
+	return job.stageForRange(r)
+}
+
+// findInlineGroup returns the done span that holds a range's inline output, or nil. The span may be wider than the
+// range, because neighbouring ranges without output may have been joined to it.
+func (stage *Stage) findInlineGroup(r model.Range) *OutputSpan {
 	i := stage.DoneRanges.FirstEndingAfter(r.From)
 	if i == len(stage.DoneRanges.List) {
-		return nil, nil
+		return nil
 	}
-	if x := &stage.DoneRanges.List[i]; x.From <= r.From && r.To <= x.To && len(x.Value.GetInlineData()) > 0 {
-		return x, nil
+
+	span := &stage.DoneRanges.List[i]
+	containsRange := span.From <= r.From && r.To <= span.To
+	if !containsRange || len(span.Value.GetInlineData()) == 0 {
+		return nil
 	}
-	return nil, nil
+	return span
 }
 
 // applyResultRead forgets the outputs that the client has read, unless the fact says to retain them.
@@ -541,6 +615,7 @@ func (job *Job) applyResultRead(f *facts.ResultRead) error {
 	if err != nil {
 		return err
 	}
+
 	if f.RetainsOutputs {
 		stage.coalesceReadOutputs(model.Position(f.Range.From), model.Position(f.Range.To))
 		return nil
@@ -550,14 +625,15 @@ func (job *Job) applyResultRead(f *facts.ResultRead) error {
 	return nil
 }
 
-// coalesceReadOutputs concatenates the small outputs in [from, to), which the client has already read. It also includes the
-// output just before that range.
+// coalesceReadOutputs concatenates the small outputs in [from, to), which the client has already read. It also includes
+// the output just before that range.
 func (stage *Stage) coalesceReadOutputs(from, to model.Position) {
 	stage.KeepsOutputsSeparate = false
-	for i := stage.DoneRanges.FirstEndingAfter(from - 1); i+1 < len(stage.DoneRanges.List) && stage.DoneRanges.List[i+1].To <= to; {
-		before := len(stage.DoneRanges.List)
+	done := &stage.DoneRanges
+	for i := done.FirstEndingAfter(from - 1); i+1 < len(done.List) && done.List[i+1].To <= to; {
+		countBefore := len(done.List)
 		stage.tryCoalesceWithNext(i)
-		if len(stage.DoneRanges.List) == before {
+		if len(done.List) == countBefore {
 			i++
 		}
 	}
@@ -566,8 +642,9 @@ func (stage *Stage) coalesceReadOutputs(from, to model.Position) {
 
 // dropOutputsUpTo forgets the outputs up to a position, and returns how many it has dropped.
 func (stage *Stage) dropOutputsUpTo(to model.Position) (outputs int64) {
-	for i := range stage.DoneRanges.List {
-		x := &stage.DoneRanges.List[i]
+	done := &stage.DoneRanges
+	for i := range done.List {
+		x := &done.List[i]
 		if x.To > to {
 			break
 		}
@@ -575,7 +652,8 @@ func (stage *Stage) dropOutputsUpTo(to model.Position) (outputs int64) {
 		outputs += x.Value.GetBatchCount()
 		x.Value = nil
 	}
-	for len(stage.DoneRanges.List) > 1 && stage.DoneRanges.List[1].To <= to && stage.DoneRanges.List[1].From == stage.DoneRanges.List[0].To {
+
+	for len(done.List) > 1 && done.List[1].To <= to && done.List[1].From == done.List[0].To {
 		stage.absorbNextRange(0)
 	}
 	return outputs

@@ -8,14 +8,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A shuffle server is a worker that keeps its keyed outputs on its own disk. See package exchange.
+// A shuffle server is a worker that keeps keyed outputs, which are the input of a shuffle, on its own disk instead of
+// in the store. Such a local output has a second copy on another worker, the partner. If both copies are lost, the job
+// restarts, so this file allows local outputs only where a restart is harmless. See also package exchange.
 
 // MaxShuffleLossRestarts is how often a job starts again after losing both copies of an output. Its next run keeps all
 // outputs in the store, so the job ends even if workers are lost faster than it can run.
 const MaxShuffleLossRestarts = 2
 
-// MayKeepOutputsLocal reports whether a stage's outputs may stay on the workers that produce them. Outputs that a client or a
-// commit will read must go to the store.
+// MayKeepOutputsLocal reports whether a stage's outputs may stay on the workers that produce them. Outputs that a
+// client or a commit will read must go to the store.
 func (job *Job) MayKeepOutputsLocal(index int) bool {
 	if index == 0 || !model.HasKeyedOutput(job.StagePlan(index)) || job.KeepsOutputsForClient(index) {
 		return false
@@ -28,20 +30,21 @@ func (job *Job) MayKeepOutputsLocal(index int) bool {
 	return index < len(job.Stages)-1 && job.mayUseShuffleServers()
 }
 
-// AllowsOutputLocation reports whether a stage's output is where it may be: inline, in the store, or on two workers if the
-// stage allows that.
+// AllowsOutputLocation reports whether a stage's output is where it may be: inline, in the store, or on two workers if
+// the stage allows that.
 func (job *Job) AllowsOutputLocation(index int, o *workpb.Output) bool {
 	return o.GetShuffleServer() == nil || o.Partner != nil && job.MayKeepOutputsLocal(index)
 }
 
 // mayUseShuffleServers reports whether the job's keyed outputs may stay on the workers that produce them. Losing both
-// copies of one restarts the job, at most MaxShuffleLossRestarts times. Jobs with an iteration don't use shuffle servers,
-// because a restart would lose all of their rounds.
+// copies of one restarts the job, at most MaxShuffleLossRestarts times. Jobs with an iteration don't use shuffle
+// servers, because a restart would lose all of their rounds.
 func (job *Job) mayUseShuffleServers() bool {
-	mayLose := job.ShuffleLossRestarts < MaxShuffleLossRestarts && job.ProgressBeforeRetry == nil
-	if !job.Settings.IsRestartable || !mayLose || job.Phase != PhaseRunning {
+	mayRestart := job.ShuffleLossRestarts < MaxShuffleLossRestarts && job.ProgressBeforeRetry == nil
+	if !job.Settings.IsRestartable || !mayRestart || job.Phase != PhaseRunning {
 		return false
 	}
+
 	repeats := func(s *workpb.StagePlan) bool { return model.RepeatStep(s) != nil }
 	mayExchange := func(s *workpb.StagePlan) bool { return model.HasKeyedOutput(s) || s.Replans }
 	return slices.ContainsFunc(job.Plan.Stages, mayExchange) && !slices.ContainsFunc(job.Plan.Stages, repeats)
@@ -100,7 +103,7 @@ func (s *State) IsPartnerForOutput(worker model.WorkerID, r model.Range, object 
 	return partner != nil && partner.Worker == string(worker)
 }
 
-// MayLoseResult reports whether the job could still lose a held output, which would restart the job and discard its
+// MayLoseResult reports whether the job could still lose a local output, which would restart the job and discard its
 // result so far. No client may read the result while this is true. Once the first batch of the result is done, no
 // new keyed outputs appear, not even from merges.
 func (job *Job) MayLoseResult() bool {

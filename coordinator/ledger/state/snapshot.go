@@ -10,12 +10,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file converts the state to a facts.Snapshot, and snapshot_decode.go converts it back. A new field of the state
+// must be added to both files and to snapshot.proto.
+
 // EncodeSnapshot encodes the whole state as a facts.Snapshot. Equal states give equal bytes.
 func (s *State) EncodeSnapshot() []byte { return s.CaptureSnapshot()() }
 
-// CaptureSnapshot returns a function that encodes the state as it is now. Another goroutine may call that function while
-// more facts are applied. Freeze copies only the data that facts modify in place. It shares plans, outputs and
-// specs with the live state, so their sizes don't affect its cost.
+// CaptureSnapshot returns a function that encodes the state as it is now. Another goroutine may call that function
+// while more facts are applied. CaptureSnapshot copies only the data that facts modify in place. It shares plans,
+// outputs and specs with the live state, so their sizes don't affect its cost.
 func (s *State) CaptureSnapshot() (encode func() []byte) {
 	m := &facts.Snapshot{
 		FactCount:          s.FactCount,
@@ -133,6 +136,7 @@ func (p *SavedProgress) toProto() *facts.SavedProgress {
 }
 
 func (stage *Stage) toProto() *facts.Stage {
+	startFact := func(x batching.Span[*facts.RangeStarted]) *facts.RangeStarted { return x.Value }
 	return &facts.Stage{
 		Width:                 int64(stage.PositionCount),
 		ProgressWeight:        stage.ProgressWeight,
@@ -144,7 +148,7 @@ func (stage *Stage) toProto() *facts.Stage {
 		InputStillGrowing:     stage.InputStillGrowing,
 		InputQueue:            outputSpansToProto(stage.InputQueue),
 		Failed:                mapSlice(stage.FailedRanges.List, failedRangeToProto),
-		Started:               mapSlice(stage.AtMostOnceStarts.List, func(x batching.Span[*facts.RangeStarted]) *facts.RangeStarted { return x.Value }),
+		Started:               mapSlice(stage.AtMostOnceStarts.List, startFact),
 		DonePrefixEnd:         int64(stage.DonePrefixEnd),
 		DonePrefixRecords:     stage.DonePrefixRecords,
 		OutputBytes:           stage.OutputBytes,
@@ -167,7 +171,13 @@ func (t StageTotals) toProto() *facts.Stage {
 	if t == (StageTotals{}) {
 		return nil
 	}
-	return &facts.Stage{Counters: t.Counters, DeadLetterCounters: t.DeadLetterCounters, Batches: t.BatchCount, Merges: t.MergeCount, Elapsed: int64(t.TotalBatchTime)}
+	return &facts.Stage{
+		Counters:           t.Counters,
+		DeadLetterCounters: t.DeadLetterCounters,
+		Batches:            t.BatchCount,
+		Merges:             t.MergeCount,
+		Elapsed:            int64(t.TotalBatchTime),
+	}
 }
 
 func outputSpansToProto(done batching.Spans[*workpb.Output]) *facts.DoneRanges {

@@ -10,12 +10,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// FromSnapshot decodes a state that Snapshot has encoded. An empty snapshot gives a new state.
+// FromSnapshot decodes a state that EncodeSnapshot has encoded. An empty snapshot gives a new state.
 func FromSnapshot(snapshot []byte) (*State, error) {
 	m := &facts.Snapshot{}
 	if err := unmarshalStrict(snapshot, m); err != nil {
 		return nil, fmt.Errorf("read a snapshot: %w", err)
 	}
+
 	var d snapshotDecoder
 	s := New()
 	s.FactCount = m.FactCount
@@ -33,6 +34,7 @@ func FromSnapshot(snapshot []byte) (*State, error) {
 	if d.err != nil {
 		return nil, fmt.Errorf("read a snapshot: %w", d.err)
 	}
+
 	for _, job := range s.Jobs {
 		s.jobsByID[job.ID] = job
 	}
@@ -68,7 +70,7 @@ func pauseClockFromProto(m *facts.PauseClock) PauseClock {
 	return PauseClock{PastTotal: model.Duration(m.GetPastTotal()), PausedAt: model.Time(m.GetPausedAt())}
 }
 
-// snapshotDecoder converts the parts of a snapshot that need validation. If a part is malformed, the restorer sets its
+// snapshotDecoder converts the parts of a snapshot that need validation. If a part is malformed, the decoder sets its
 // err field, and the converted values must not be used.
 type snapshotDecoder struct{ err error }
 
@@ -77,6 +79,7 @@ func (d *snapshotDecoder) decodeJob(m *facts.Job) *Job {
 		d.err = fmt.Errorf("job %d is incomplete", m.Id)
 		return nil
 	}
+
 	job := &Job{
 		ID:             model.JobID(m.Id),
 		SubmissionKey:  m.Key,
@@ -197,6 +200,7 @@ func (d *snapshotDecoder) decodeOutputSpans(m *facts.DoneRanges) batching.Spans[
 		d.err = errRangeListMismatch
 		return done
 	}
+
 	for i, has := range m.GetHasOutput() {
 		if has {
 			done.List[i].Value = outputs[0]
@@ -220,8 +224,8 @@ func (d *snapshotDecoder) decodePositionSet(bounds []int64) batching.PositionSet
 	return batching.PositionSet{Spans: spansFromBounds[struct{}](d, bounds)}
 }
 
-// spansFromBounds is the inverse of flattenSpanBounds: it builds spans from a flat list of their bounds. The Value of each span
-// is zero.
+// spansFromBounds is the inverse of flattenSpanBounds: it builds spans from a flat list of their bounds. The Value of
+// each span is zero.
 func spansFromBounds[T any](d *snapshotDecoder, bounds []int64) (s batching.Spans[T]) {
 	if len(bounds)%2 != 0 {
 		d.err = errRangeListMismatch

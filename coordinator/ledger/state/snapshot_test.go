@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// fieldsNotInSnapshot lists the fields that a snapshot leaves out. Restore recomputes most of them. The exceptions are
+// fieldsNotInSnapshot lists the fields that a snapshot leaves out. FromSnapshot recomputes them, except for
 // Job.lastDroppedOutputs and Job.lastConsumedOutputs, which matter only directly after a fact is applied.
 var fieldsNotInSnapshot = []string{"State.jobsByID", "State.keysByID", "Job.planBytes", "Job.lastDroppedOutputs", "Job.lastConsumedOutputs"}
 
@@ -152,7 +152,7 @@ func TestSnapshot_RejectsMalformedJobs(t *testing.T) {
 	}
 }
 
-// BenchmarkRestore measures Restore in two cases: ten million batches with 1,000 outputs spilled into each object,
+// BenchmarkRestore measures FromSnapshot in two cases: ten million batches with 1,000 outputs spilled into each object,
 // and one million batches with one object each.
 func BenchmarkRestore(b *testing.B) {
 	b.Run("spilled", func(b *testing.B) { benchmarkRestore(b, 10_000, 1000) })
@@ -184,7 +184,7 @@ func benchmarkRestore(b *testing.B, objects, batches int64) {
 	}
 }
 
-// BenchmarkFreeze measures the two steps of a snapshot: Freeze, which blocks the ledger, and the encoding, which
+// BenchmarkFreeze measures the two steps of a snapshot: the capture, which blocks the ledger, and the encoding, which
 // doesn't. The state has 10,000 jobs and a plan of 500,000 files. The simulator checks that frozen states are
 // correct.
 func BenchmarkFreeze(b *testing.B) {

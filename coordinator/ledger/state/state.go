@@ -1,6 +1,9 @@
 // Package state is the durable part of the ledger. Facts change the state in the same way on every replica that reads
 // the log. The package checks that each fact is consistent with the state, and makes no scheduling decisions.
 //
+// A State contains jobs, and a Job contains stages. A Stage divides its input into positions, and records which ranges
+// of positions are done or have failed. Ordinary leases are not part of the state. Start reading at State.Apply.
+//
 // This package is not part of the public API, and makes no compatibility promise.
 package state
 
@@ -27,12 +30,12 @@ type State struct {
 	LastJobID      model.JobID
 	Jobs           []*Job           // sorted by ID
 	SubmissionKeys []*SubmissionKey // submission keys, sorted by job
-	// CordonedWorkers lists the workers that get no new leases. Workers lists the workers that have attached, and may
-	// return with leases. Both lists are sorted.
+	// CordonedWorkers lists the workers that get no new leases. KnownWorkers lists the workers that have attached, and
+	// may return with leases. Both lists are sorted.
 	CordonedWorkers, KnownWorkers []model.WorkerID
 	// BannedCredentials lists the names of the certificates and tokens that coordinators refuse. It is sorted.
 	BannedCredentials []string
-	// WorkerCertificates lists the Workers that have a certificate, sorted by name.
+	// WorkerCertificates lists the KnownWorkers that have a certificate, sorted by name.
 	WorkerCertificates []WorkerCertificate
 	// ClockSkew is how far the wall clock is ahead of the ledger's time, as measured at SkewMeasuredAt.
 	ClockSkew      model.Duration
@@ -76,8 +79,8 @@ type SubmissionKey struct {
 	// RequestID and RequestHash are those of the job's first Settings, so no retry changes them. Older logs lack them.
 	RequestID   string
 	RequestHash uint64
-	// JobIdentity and Complete describe the job after the ledger has forgotten it. Identity stays nil for a temporary
-	// key.
+	// JobIdentity and JobSucceeded describe the job after the ledger has forgotten it. JobIdentity stays nil for a
+	// temporary key.
 	JobIdentity  *workpb.JobIdentity
 	JobSucceeded bool
 }
@@ -111,7 +114,8 @@ type Job struct {
 	PlanOnly       bool
 	EncodedUploads []byte // the files that its client uploads
 	// AwaitsUploads means that some uploads, or the large fields of the spec, are not in the store yet.
-	AwaitsUploads         bool
+	AwaitsUploads bool
+
 	SubmittedAt           model.Time
 	ReopenedAt            model.Time // when it was last retried; 0 for never
 	DeadLetterRetryCount  int        // how often it was retried after it was done
@@ -128,15 +132,16 @@ type Job struct {
 	// LastBatchNumber is the highest batch number at the time the job failed, was cancelled or restarted. The next run
 	// continues from this number.
 	LastBatchNumber uint32
-	// RetriesBeforeReopen is the value of Retries when the job was last reopened.
+	// RetriesBeforeReopen is the value of RetriedAttempts when the job was last reopened.
 	RetriesBeforeReopen int64
 	// TimeAwaitingRetry is the total time between each end of the job and the retry that followed.
 	TimeAwaitingRetry model.Duration
 	// PauseClock is the time that the job has spent paused.
 	PauseClock PauseClock
-	// RequiredFacts is the number of facts in the log at the job's latest retry, restart or new round. Leases with fewer
-	// required facts are void.
-	RequiredFacts   uint64
+	// RequiredFacts is the number of facts in the log at the job's latest retry, restart or new round. Leases with
+	// fewer required facts are void.
+	RequiredFacts uint64
+
 	Phase           Phase
 	IsPaused        bool
 	EndedAt         model.Time        // 0 before the end
@@ -145,15 +150,18 @@ type Job struct {
 	FragmentCount   int      // the plan's original number of fragments
 	Stages          []*Stage // the planning stage, followed by the stages of the plan
 	RetriedAttempts int64    // attempts that failed, and were or will be tried again
-	// UserVisibleRetries is the number of retries that users see. Unlike Retries, it counts each retried call and each lost
-	// lease. It doesn't count the last failure of a batch or call that was given up.
-	UserVisibleRetries   int64
+	// UserVisibleRetries is the number of retries that users see. Unlike RetriedAttempts, it counts each retried call
+	// and each lost lease. It doesn't count the last failure of a batch or call that was given up.
+	UserVisibleRetries int64
+
 	SkippedRecordReports []*pb.Failure // workers' reports on the first unreadable records
 	FailedRecordReports  []*pb.Failure // reports on the first records that made a stage fail
-	// DeadLetters holds the job's dead letters. It is a Stage in which each position is one letter. Broken is the set
-	// of letters whose records made a stage fail. Gone is the set of letters that have since been retried.
-	DeadLetters                                 Stage
-	FailedRecordDeadLetters, RetriedDeadLetters batching.PositionSet
+	// DeadLetters holds the job's dead letters. It is a Stage in which each position is one dead letter.
+	DeadLetters Stage
+	// FailedRecordDeadLetters is the set of dead letters whose records made a stage fail.
+	FailedRecordDeadLetters batching.PositionSet
+	// RetriedDeadLetters is the set of dead letters that have since been retried.
+	RetriedDeadLetters batching.PositionSet
 	// OutputCommits lists the commits whose results are in the output. It is set only if a retry may have to repair the
 	// output.
 	OutputCommits []*workpb.Commit
@@ -163,16 +171,17 @@ type Job struct {
 	SuspendedRetry *SavedProgress
 	// SupersededBy is the ID of another job whose commit has made a retry of this job stale, or 0.
 	SupersededBy model.JobID
-	SlotTime     model.SlotTime // the slot time that the job has used
-	// ResultReadPosition and ResultOutputsRead apply to a result that can be read only once. Read is the position up to which the
-	// client has read. ResultOutputsRead is the number of outputs that it has read.
+
+	SlotTime model.SlotTime // the slot time that the job has used
+	// ResultReadPosition and ResultOutputsRead apply to a result that can be read only once. ResultReadPosition is the
+	// position up to which the client has read. ResultOutputsRead is the number of outputs that it has read.
 	ResultReadPosition model.Position
 	ResultOutputsRead  int64
-	// WorkerCrashCount counts how often a worker has crashed while it ran a batch of this job and nothing else. The count
-	// is reset when the job is retried, and when a stream writes a checkpoint.
+	// WorkerCrashCount counts how often a worker has crashed while it ran a batch of this job and nothing else. The
+	// count is reset when the job is retried, and when a stream writes a checkpoint.
 	WorkerCrashCount uint32
-	// HasReaders means that a client is currently reading the result, the dead letters or the logs. ReadersChangedAt is when
-	// Reading last changed, or 0 if it never has.
+	// HasReaders means that a client is currently reading the result, the dead letters or the logs. ReadersChangedAt is
+	// when HasReaders last changed, or 0 if it never has.
 	HasReaders       bool
 	ReadersChangedAt model.Time
 
@@ -183,8 +192,8 @@ type Job struct {
 
 // Stage is the durable progress of a stage. Each position is done, leased or free.
 type Stage struct {
-	// PositionCount is the number of positions in the stage. Depending on the kind of stage, it is the total extent of the
-	// fragments, the number of input records, the number of partitions, or 1.
+	// PositionCount is the number of positions in the stage. Depending on the kind of stage, it is the total extent of
+	// the fragments, the number of input records, the number of partitions, or 1.
 	PositionCount model.Position
 	// ProgressWeight is the stage's estimated part of the job's work, in bytes; 0 for a collecting stage.
 	ProgressWeight int64
@@ -194,45 +203,49 @@ type Stage struct {
 	HasLocalOutputs bool
 	// LeaseHighWater is an upper bound for leases: no leader has leased a position beyond it.
 	LeaseHighWater model.Position
-	// DoneRanges holds the finished ranges with their outputs. Neighbouring ranges are joined if their outputs are small
-	// or absent. The value of a range without output is nil.
+	// DoneRanges holds the finished ranges with their outputs. Neighbouring ranges are joined if their outputs are
+	// small or absent. The value of a range without output is nil.
 	DoneRanges batching.Spans[*workpb.Output]
-	// KeepsOutputsSeparate means that the stage's outputs must not be joined, because a client or a consumer reads each output as
-	// soon as it is made.
+	// KeepsOutputsSeparate means that the stage's outputs must not be joined, because a client or a consumer reads each
+	// output as soon as it is made.
 	KeepsOutputsSeparate bool
-	// InputStillGrowing and Queue apply to a consumer in a pipeline. Growing means that the producer is not complete, so
-	// Width may still increase. Queue holds the producer's outputs that this stage still needs, indexed by the
-	// positions of their records.
+	// InputStillGrowing means that the stage is a consumer in a pipeline whose producer is not complete, so that
+	// PositionCount may still increase.
 	InputStillGrowing bool
-	InputQueue        batching.Spans[*workpb.Output]
+	// InputQueue holds the producer's outputs that a consumer still needs, indexed by the positions of their records.
+	InputQueue batching.Spans[*workpb.Output]
+
 	// FailedRanges holds the unfinished ranges that have failed. Such a range is retried with the same bounds.
 	FailedRanges batching.Spans[RangeFailure]
-	// AtMostOnceStarts records the leases of batches that must not run twice. An entry stays until the batch's outcome is
-	// logged.
+	// AtMostOnceStarts records the leases of batches that must not run twice. An entry stays until the batch's outcome
+	// is logged.
 	AtMostOnceStarts batching.Spans[*facts.RangeStarted]
-	// DonePrefixEnd is the position up to which all positions are done. Records counts the output records before Front.
+	// DonePrefixEnd is the position up to which all positions are done. DonePrefixRecords counts the output records
+	// before it.
 	DonePrefixEnd     model.Position
 	DonePrefixRecords int64
-	// OutputBytes is the total size of the outputs in Done.
+	// OutputBytes is the total size of the outputs in DoneRanges.
 	OutputBytes int64
-	// MaxBatchPositions caps the batch size after a batch ran out of memory; 0 is no cap. Largest is the size of
-	// the largest finished batch.
+	// MaxBatchPositions caps the batch size after a batch ran out of memory; 0 is no cap. LargestBatchPositions is the
+	// size of the largest finished batch.
 	MaxBatchPositions, LargestBatchPositions model.Position
 
-	// DeadLetteredRanges holds the ranges that were dead-lettered. DeadLetterCounters is the sum of the counters of these ranges.
+	// DeadLetteredRanges holds the ranges that were dead-lettered. DeadLetterCounters is the sum of the counters of
+	// these ranges.
 	DeadLetteredRanges batching.PositionSet
 	DeadLetterCounters *pb.Counters
-	// ExemptBadRecords counts the items in DeadLetteredRanges that count against no limit; see Job.IsExemptFromBadRecordLimit.
+	// ExemptBadRecords counts the items in DeadLetteredRanges that count against no limit; see
+	// Job.IsExemptFromBadRecordLimit.
 	ExemptBadRecords int64
 	// DeadLetterPositions holds the positions in Job.DeadLetters of the dead letters that come from this stage.
 	DeadLetterPositions batching.PositionSet
 
-	// Counters adds up the counters of the accepted attempts. Facts modify Sum and DeadLetterCounters in place.
+	// Counters adds up the counters of the accepted attempts. Facts modify Counters and DeadLetterCounters in place.
 	Counters       *pb.Counters
 	BatchCount     int64
 	MergeCount     int64
 	TotalBatchTime model.Duration
-	// BatchCountBeforeRetry is the value of Batches at the job's last retry.
+	// BatchCountBeforeRetry is the value of BatchCount at the job's last retry.
 	BatchCountBeforeRetry int64
 	// PastRoundTotals has the stage's counts from the earlier rounds of an iteration. All other counts in Stage cover
 	// only the current round.
@@ -258,9 +271,11 @@ type RangeFailure struct {
 	// Detail is the first error that came with details. A later error may replace it; see model.ShouldReplaceFailure.
 	Detail         *pb.Failure
 	NeedsIsolation bool // its worker crashed, so its next attempt runs alone
-	// ExtraAttemptState is ExtraAttemptGranted or NoAttemptLeft if the range is one item that has used up its retries, and 0 otherwise.
+	// ExtraAttemptState is ExtraAttemptGranted or NoAttemptLeft if the range is one item that has used up its retries,
+	// and 0 otherwise.
 	ExtraAttemptState uint32
-	// HostToAvoid is the host that the range's extra attempt should avoid. It is empty unless that attempt has been granted.
+	// HostToAvoid is the host that the range's extra attempt should avoid. It is empty unless that attempt has been
+	// granted.
 	HostToAvoid string
 	// PostponedRetry applies to a range with a single record. It describes the latest retry of that record that a
 	// worker has left to a later lease, or is nil.
@@ -283,11 +298,14 @@ func (s *State) CurrentTerm() model.Term {
 // HasRequiredFacts reports whether the facts that a lease depends on are in the log. A leader grants
 // leases before their facts are durable, so a failover can lose them.
 func (s *State) HasRequiredFacts(f model.Fence) bool {
+	// Find the term that followed the lease's term.
 	next, _ := slices.BinarySearchFunc(s.Terms, f.Term+1, func(t TermStart, n model.Term) int { return cmp.Compare(t.Number, n) })
 	if next == len(s.Terms) {
 		return f.RequiredFacts <= s.FactCount
 	}
-	return f.RequiredFacts <= s.Terms[next].FactsBefore && (next > 0 || len(s.Terms) < maxRetainedTerms)
+
+	isTermForgotten := next == 0 && len(s.Terms) >= maxRetainedTerms
+	return !isTermForgotten && f.RequiredFacts <= s.Terms[next].FactsBefore
 }
 
 // Job returns a job, or nil if it is unknown.
@@ -305,7 +323,7 @@ func (s *State) IsCordoned(w model.WorkerID) bool {
 }
 
 // SpecOverflow returns a reference to the object that holds the large fields of the job's submission. It returns nil
-// if there is no such object, because Spec and Uploads hold everything.
+// if there is no such object, because EncodedSpec and EncodedUploads hold everything.
 func (job *Job) SpecOverflow() *workpb.OverflowObject {
 	o := job.Settings.SpecOverflow
 	if o == nil {
@@ -335,21 +353,23 @@ func (job *Job) PlanMemoryBytes() int64 { return job.planBytes }
 // setPlan replaces the job's plan. The plan may be nil. A job that can't run again keeps only the part of the plan
 // that is needed for display.
 func (job *Job) setPlan(p *workpb.Plan) {
-	if p != nil && !job.mayStillRun() && !job.hasDeadLetteredItems() { // the client's confirmation numbers failed items by the plan
+	// A job with failed items keeps its whole plan, from which failedItemBounds computes their indexes.
+	if p != nil && !job.mayStillRun() && !job.hasDeadLetteredItems() {
 		p = trimPlanForDisplay(p)
 	}
+
 	encoded := model.MustMarshal(p)
 	// The error can be ignored: the plan was just encoded, and the encoder writes each field only once.
-	lists, _ := rawproto.EstimateDecodedListBytes(encoded, p.ProtoReflect().Descriptor())
+	listBytes, _ := rawproto.EstimateDecodedListBytes(encoded, p.ProtoReflect().Descriptor())
 	job.Plan = p
-	job.planBytes = int64(len(encoded)) + lists
+	job.planBytes = int64(len(encoded)) + listBytes
 	if list := p.GetFileList(); list.GetLayout() != nil {
 		job.planBytes += list.Files * batching.LayoutBytesPerFragment
 	}
 }
 
-// FirstIncompleteStage returns the index of the first incomplete stage, and that stage. The stage is nil if all stages are
-// complete.
+// FirstIncompleteStage returns the index of the first incomplete stage, and that stage. The stage is nil if all stages
+// are complete.
 func (job *Job) FirstIncompleteStage() (int, *Stage) {
 	for i, stage := range job.Stages {
 		if !stage.IsComplete() {
@@ -380,8 +400,8 @@ func (job *Job) ResultStageIndex() int {
 	return last
 }
 
-// DeliversUnordered reports whether a client gets a stage's outputs in the order in which they finish. This is never the
-// case with a LIMIT, which may discard outputs. Nor is it the case for a query, whose order may be part of its
+// DeliversUnordered reports whether a client gets a stage's outputs in the order in which they finish. This is never
+// the case with a LIMIT, which may discard outputs. Nor is it the case for a query, whose order may be part of its
 // answer.
 func (job *Job) DeliversUnordered(index int) bool {
 	if !job.Settings.Unordered || index == 0 || index != job.ResultStageIndex() {
@@ -412,11 +432,12 @@ func (job *Job) LatestCheckpoint() *workpb.Output {
 	return done[len(done)-1].Value
 }
 
-// NeedsResultOrDeadLetters reports which objects an ended job still needs in the store. The first value is true if the job needs its
-// result or its progress. The second value is true if it has dead letters.
+// NeedsResultOrDeadLetters reports which objects an ended job still needs in the store. The first value is true if the
+// job needs its result or its progress. The second value is true if it has dead letters.
 func (job *Job) NeedsResultOrDeadLetters() (result, deadLetters bool) {
-	done := job.Phase == PhaseDone && job.ResultStageIndex() > 0 || job.needsScanOutputs()
-	return job.IsResumable || job.SuspendedRetry != nil || done || job.LatestCheckpoint() != nil, len(job.DeadLetters.DoneRanges.List) > 0
+	hasResult := job.Phase == PhaseDone && job.ResultStageIndex() > 0 || job.needsScanOutputs()
+	hasProgress := job.IsResumable || job.SuspendedRetry != nil || job.LatestCheckpoint() != nil
+	return hasResult || hasProgress, len(job.DeadLetters.DoneRanges.List) > 0
 }
 
 // needsScanOutputs reports whether a done job keeps the outputs of its scans. A retry of its dead letters may need to
@@ -433,8 +454,8 @@ func (job *Job) needsStageOutputs(index int) bool {
 	switch {
 	case job.Stages[index].OutputsDropped:
 		return false
-	case !job.Phase.HasEnded() || job.IsResumable || job.LatestCheckpoint() != nil: // this job, a retry or a successor may still read the outputs
-		return true
+	case !job.Phase.HasEnded() || job.IsResumable || job.LatestCheckpoint() != nil:
+		return true // this job, a retry or a successor may still read the outputs
 	case job.Phase == PhaseDone && job.KeepsOutputsForClient(index):
 		return true
 	}
@@ -456,11 +477,13 @@ func (job *Job) NeededObjects() iter.Seq[*workpb.Output] {
 		if list := job.Plan.GetFileList(); list != nil && !yield(&workpb.Output{Object: list.Object, ObjectBytes: list.ObjectBytes}) {
 			return
 		}
+
 		for _, x := range job.DeadLetters.DoneRanges.List {
 			if x.Value.GetObject() != "" && !yield(x.Value) {
 				return
 			}
 		}
+
 		for i, stage := range slices.Concat(job.Stages, job.SuspendedRetry.stagesOrNil()) {
 			if i < len(job.Stages) && !job.needsStageOutputs(i) {
 				continue
@@ -481,7 +504,7 @@ func (job *Job) NeededObjects() iter.Seq[*workpb.Output] {
 	}
 }
 
-// StoredBytes returns the total size of the job's Objects.
+// StoredBytes returns the total size of the job's NeededObjects.
 func (job *Job) StoredBytes() (n int64) {
 	for o := range job.NeededObjects() {
 		n += o.GetObjectBytes()

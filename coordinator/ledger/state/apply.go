@@ -7,10 +7,8 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/batching"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
-	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // This file routes each fact to the code that applies it. applyFact handles the facts about the cluster, such as a new
@@ -239,128 +237,4 @@ func (s *State) applyKeysDropped(f *facts.KeysDropped) {
 		}
 		return dropped
 	})
-}
-
-// installPlan stores the job's plan, and creates its stages.
-func (job *Job) installPlan(p *workpb.Plan) error {
-	if p == nil {
-		return fmt.Errorf("job %d has no plan", job.ID)
-	}
-	// The leader checked the plan before logging it, so this fails only if the fact is damaged.
-	if err := model.ValidatePlan(p); err != nil {
-		return fmt.Errorf("job %d has an invalid plan: %w", job.ID, err)
-	}
-
-	// The job is retrying its dead letters, so it keeps the fragments of its earlier plan.
-	if job.ProgressBeforeRetry != nil {
-		retryPlan := model.ShallowCopy(p)
-		retryPlan.Fragments = slices.Clone(job.Plan.Fragments)
-		retryPlan.FileList = job.Plan.FileList
-		// Take the new paths, because a file may have been renamed. See isSameFile.
-		for i, f := range p.Fragments[:min(len(p.Fragments), len(retryPlan.Fragments))] {
-			retryPlan.Fragments[i] = model.ShallowCopy(retryPlan.Fragments[i])
-			retryPlan.Fragments[i].Path = f.Path
-		}
-		job.setPlan(retryPlan)
-		return nil
-	}
-
-	job.setPlan(p)
-	job.FragmentCount = model.FragmentCount(p)
-	job.addMissingStages()
-	return nil
-}
-
-// LeaseHighWaterStep returns by how many positions each LeaseHighWaterSet fact advances Stage.LeaseHighWater.
-func (stage *Stage) LeaseHighWaterStep() model.Position {
-	return stage.PositionCount/leaseHighWaterSteps + 1
-}
-
-func (job *Job) raiseLeaseHighWater(f *facts.LeaseHighWaterSet) error {
-	stage, err := job.stageForRange(model.RangeFromProto(f.Range))
-	if err != nil {
-		return err
-	}
-	stage.LeaseHighWater = max(stage.LeaseHighWater, model.Position(f.Range.To))
-	return nil
-}
-
-// markEnded ends a job, and frees the state that only a live job needs.
-func (job *Job) markEnded(phase Phase, at model.Time, failure *facts.JobFailure) {
-	if failure.GetRetriesExhausted() {
-		job.RetriedAttempts-- // the last failure was counted as a retry, but won't be retried
-	}
-	if failure.GetRetriesExhausted() || failure.GetClass() == model.ClassExpired {
-		job.uncountFinalFailure(model.RangeFromProto(failure.Range))
-	}
-
-	job.setPaused(false, at)
-	job.Phase = phase
-	job.EndedAt = max(at, job.SubmittedAt)
-	job.Failure = failure
-
-	for _, stage := range job.Stages {
-		stage.FailedRanges = batching.Spans[RangeFailure]{}
-		stage.AtMostOnceStarts = batching.Spans[*facts.RangeStarted]{}
-	}
-	if phase == PhaseDone {
-		job.recordCommit()
-	}
-	job.releaseEndedJobData()
-}
-
-// releaseEndedJobData drops an ended job's outputs and uploads, unless a retry or a client still needs them.
-func (job *Job) releaseEndedJobData() {
-	if job.ProgressBeforeRetry != nil && job.Phase != PhaseDone && !job.IsResumable {
-		job.rollBackFailedRetry()
-	}
-	// A resumable job keeps ProgressBeforeRetry, because its current retry may continue later.
-	if !job.IsResumable {
-		job.ProgressBeforeRetry = nil
-	}
-
-	mayRunAgain := job.mayStillRun()
-	for i, stage := range job.Stages {
-		isResult := job.KeepsOutputsForClient(i) && job.Phase == PhaseDone
-		isCheckpoint := i > 0 && job.StagePlan(i).Cut.GetSerial()
-		if !isResult && !isCheckpoint && !mayRunAgain {
-			stage.dropOutputs()
-		}
-	}
-
-	if !mayRunAgain {
-		job.EncodedUploads = nil
-		job.AwaitsUploads = false
-	}
-	job.setPlan(job.Plan) // trims the plan if the job can't run again
-}
-
-// trimPlanForDisplay returns a smaller copy of a plan, for display. It leaves out the large fields that are needed only
-// to cut batches and to retry the job.
-func trimPlanForDisplay(p *workpb.Plan) *workpb.Plan {
-	p = model.ShallowCopy(p)
-	p.Fragments = slices.Clone(p.Fragments[:min(len(p.Fragments), maxDisplayedFragments)])
-	p.Original = nil
-	for i, f := range p.Fragments {
-		p.Fragments[i] = model.WithoutCutPoints(f)
-	}
-	if p.FileList != nil {
-		p.FileList = model.ShallowCopy(p.FileList)
-		p.FileList.Layout = nil
-	}
-	return p
-}
-
-// maxDisplayedFragments is how many inline fragments an ended job keeps in its plan, for display.
-const maxDisplayedFragments = 100
-
-func (job *Job) applyJobEnded(f *facts.JobEnded) error {
-	job.SlotTime.Add(model.SlotTimeFromProto(f.SlotTime))
-	job.IsResumable = f.IsResumable
-	job.LastBatchNumber = f.LastBatchNumber
-	if f.SuspendsRetry {
-		job.SuspendedRetry = job.copyProgress()
-	}
-	job.markEnded(Phase(f.Phase), model.Time(f.At), f.Failure)
-	return nil
 }

@@ -1,13 +1,11 @@
 package state
 
 import (
-	"fmt"
 	"iter"
 	"math"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/batching"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -190,16 +188,6 @@ func (s *State) FindJobToContinue(settings *facts.JobSettings) *Job {
 	return nil
 }
 
-// applyProgressDropped discards the progress that a failed or cancelled job has kept for a retry.
-func (job *Job) applyProgressDropped() error {
-	if !job.IsResumable {
-		return fmt.Errorf("job %d is dropped, and has kept nothing", job.ID)
-	}
-	job.IsResumable = false
-	job.releaseEndedJobData()
-	return nil
-}
-
 // KeepsOutputsForClient reports whether a stage's outputs are kept for the client. Such outputs are either the job's
 // result, or changes to the bookmark that the client has to confirm.
 func (job *Job) KeepsOutputsForClient(index int) bool {
@@ -223,86 +211,4 @@ func (job *Job) stageReadsBookmarkTotals(index int) bool {
 // totals, rather than input records.
 func (job *Job) DeadLetteredOnlyTotals() bool {
 	return job.stageReadsBookmarkTotals(job.firstRetryStage(job.Stages))
-}
-
-// IsRetryingIncrementally reports whether a done incremental job is retrying its dead-lettered records, and adding
-// their rows to the output.
-func (job *Job) IsRetryingIncrementally() bool {
-	return job.IsIncremental() && job.ProgressBeforeRetry != nil
-}
-
-// NeedsRebuild reports whether the job's output can be completed only by building it again. This is the case if
-// the job has dead-lettered records, and neither a retry nor a later run can add their rows.
-func (job *Job) NeedsRebuild() bool {
-	return job.IsRetainedForBookmark() && job.CanRetryDeadLetters() && !job.canRetryIncrementally() && !job.DeadLetteredOnlyTotals()
-}
-
-// canRetryIncrementally reports whether a retry of this done job can add the rows of its dead-lettered records.
-func (job *Job) canRetryIncrementally() bool {
-	retryStart := job.firstRetryStage(job.Stages)
-	for n := 1; n < len(job.Stages); n++ {
-		rerunsDeadLetters := job.rerunsOnlyDeadLettered(n, retryStart)
-		isReplanned := job.Plan.Original != nil && n > job.firstDynamicStage()
-		losesRecords := job.Stages[n].hasDeadLetteredRanges() && !rerunsDeadLetters && !job.stageReadsBookmarkTotals(n)
-		rereadsAll := rerunsDeadLetters && isReplanned
-		endsRound := model.RepeatStep(job.StagePlan(n)) != nil
-		if losesRecords || rereadsAll || endsRound {
-			return false
-		}
-	}
-
-	if retryStart == 1 {
-		return true
-	}
-	return job.allInputFlowsThrough(retryStart) && !job.stageReadsBookmarkTotals(retryStart)
-}
-
-// rerunsOnlyDeadLettered reports whether a retry of an incremental job runs only the ranges of a stage that were
-// dead-lettered, instead of the whole stage. retryStart is the result of firstRetryStage.
-func (job *Job) rerunsOnlyDeadLettered(index, retryStart int) bool {
-	if job.IsPipelineConsumer(index) && index > retryStart {
-		return job.rerunsOnlyDeadLettered(index-1, retryStart)
-	}
-	if retryStart > 1 {
-		// An earlier stage that changes the bookmark also counts, so that its old changes are not committed a
-		// second time.
-		return index == retryStart || index < retryStart && job.stageChangesBookmark(index)
-	}
-	return scansJobSource(job.StagePlan(index))
-}
-
-func scansJobSource(s *workpb.StagePlan) bool {
-	return model.IsScanStage(s) && s.Scan.GetTable().GetName() == ""
-}
-
-// allInputFlowsThrough reports whether the source's records can reach the later stages only through the given stage.
-func (job *Job) allInputFlowsThrough(index int) bool {
-	bypasses := make([]bool, len(job.Stages)) // by stage: source records can reach it without passing the given stage
-	for n := 1; n < len(job.Stages); n++ {
-		hasInput := scansJobSource(job.StagePlan(n)) || job.stageReadsAny(n, func(from int) bool { return bypasses[from] })
-		bypasses[n] = hasInput && !job.rerunsOnlyDeadLettered(n, index)
-		if bypasses[n] && n > index {
-			return false
-		}
-	}
-	return true
-}
-
-// copyForIncrementalRetry returns a copy of a complete stage, prepared for a retry. The copy has no outputs, and all of
-// its ranges are done except those that were dead-lettered.
-func (stage *Stage) copyForIncrementalRetry() *Stage {
-	var succeeded batching.PositionSet
-	succeeded.Add(0, stage.PositionCount)
-	for _, x := range stage.DeadLetteredRanges.List {
-		succeeded.Subtract(x.From, x.To)
-	}
-
-	// Rebuild DoneRanges from scratch, because its ranges may have been merged with ranges that were dead-lettered.
-	bare := *stage
-	bare.DoneRanges = batching.Spans[*workpb.Output]{}
-	bare.OutputsDropped = false
-	for _, x := range succeeded.List {
-		bare.DoneRanges.Insert(x.From, x.To, nil)
-	}
-	return bare.withDeadLettersUndone(omitOutputs)
 }

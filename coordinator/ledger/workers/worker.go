@@ -61,35 +61,6 @@ type Worker struct {
 	availabilityElement *list.Element // the worker's element in Fleet.byAvailability, or nil
 }
 
-var gossipStatePhrases = [...]string{
-	pb.GossipState_GOSSIP_STATE_UNSPECIFIED: "the other members don't know it",
-	pb.GossipState_GOSSIP_STATE_ALIVE:       "the other members reach it",
-	pb.GossipState_GOSSIP_STATE_SUSPECT:     "the other members can't reach it",
-	pb.GossipState_GOSSIP_STATE_DEAD:        "the other members report it dead",
-	pb.GossipState_GOSSIP_STATE_LEFT:        "the other members report that it left",
-}
-
-func isDeadOrLeft(state pb.GossipState) bool {
-	return state == pb.GossipState_GOSSIP_STATE_DEAD || state == pb.GossipState_GOSSIP_STATE_LEFT
-}
-
-// unattachedProcess is the gossip state of a process that has not attached.
-type unattachedProcess struct {
-	incarnation uint64
-	gossipState pb.GossipState
-}
-
-func (p unattachedProcess) isAlive() bool {
-	return p.gossipState == pb.GossipState_GOSSIP_STATE_ALIVE || p.gossipState == pb.GossipState_GOSSIP_STATE_SUSPECT
-}
-
-func (p unattachedProcess) gossipStateFor(incarnation uint64) pb.GossipState {
-	if p.incarnation == incarnation {
-		return p.gossipState
-	}
-	return pb.GossipState_GOSSIP_STATE_UNSPECIFIED
-}
-
 // State returns the worker's state as users see it. If several states apply, it returns the first one in the switch
 // below.
 func (worker *Worker) State() pb.WorkerState {
@@ -107,125 +78,6 @@ func (worker *Worker) State() pb.WorkerState {
 	}
 	return pb.WorkerState_WORKER_STATE_READY
 }
-
-// IsFlapping reports whether the worker keeps reconnecting without delivering a heartbeat, as it does when its network
-// drops large packets. Until a heartbeat arrives, it gets no leases, and attaching renews none. The first reconnection
-// doesn't count, or a short outage would cost running work.
-func (worker *Worker) IsFlapping() bool { return worker.reconnectsSinceHeartbeat > 1 }
-
-// silenceDeadline is when the worker counts as silent: three heartbeat intervals after its last message.
-func (worker *Worker) silenceDeadline() model.Time {
-	return worker.LastMessageAt.Add(3 * worker.HeartbeatInterval)
-}
-
-// HasLiveSession reports whether the worker has a session that has not fallen silent.
-func (worker *Worker) HasLiveSession(now model.Time) bool {
-	return worker.IsAttached && now < worker.silenceDeadline()
-}
-
-// IsDead reports whether the worker shows both signs of death.
-func (worker *Worker) IsDead(now model.Time) bool {
-	return worker.isReportedDead() && !worker.HasLiveSession(now) && !worker.mayBeRestarting()
-}
-
-// mayBeRestarting reports whether the worker's supervisor may be replacing a crashed process. In that case, gossip's
-// verdict is about the old process only. The new process may still attach and report the crash.
-func (worker *Worker) mayBeRestarting() bool {
-	gone := worker.isPortClosed || worker.gossipState == pb.GossipState_GOSSIP_STATE_LEFT
-	return worker.SupervisorID != 0 && !worker.IsAttached && !gone
-}
-
-// isReportedDead reports whether gossip calls the worker dead, or its port is closed. This is the sign of death that
-// doesn't depend on its session.
-func (worker *Worker) isReportedDead() bool {
-	return isDeadOrLeft(worker.GossipState()) || worker.isPortClosed
-}
-
-// HasLeft reports whether the worker announced its shutdown and is gone.
-func (worker *Worker) HasLeft() bool {
-	// Without gossip, there is no port to probe, so nothing confirms that a draining worker has exited. Assume
-	// that it has, because forgetting a live worker is usually harmless. The exceptions are a worker with leases,
-	// and a worker that may have missed an operator's order to drain.
-	isUnknownToGossip := worker.gossipState == pb.GossipState_GOSSIP_STATE_UNSPECIFIED
-	isPresumedGone := isUnknownToGossip && worker.LeaseCount == 0 && worker.DrainDeadline == 0
-	hasExited := worker.IsDraining && (worker.isPortClosed || isPresumedGone)
-	return !worker.IsAttached && (hasExited || worker.gossipState == pb.GossipState_GOSSIP_STATE_LEFT)
-}
-
-// NextLivenessCheckAt returns when to check again whether the worker is dead. If gossip reports an attached worker as
-// dead, that is the time at which its session would count as silent. For all other workers, NextLivenessCheckAt returns
-// Never.
-func (worker *Worker) NextLivenessCheckAt() model.Time {
-	if worker.IsAttached && isDeadOrLeft(worker.gossipState) {
-		return worker.silenceDeadline()
-	}
-	return model.Never
-}
-
-// RecordHeartbeat records a heartbeat, which renews the worker's leases.
-func (f *Fleet) RecordHeartbeat(worker *Worker, now model.Time) {
-	worker.LeasesRenewedAt = now
-	worker.reconnectsSinceHeartbeat = 0
-	if now >= worker.cooldownEndsAt {
-		worker.cooldownEndsAt = 0
-	}
-	f.RecordMessage(worker, now)
-	f.reindexWorker(worker)
-}
-
-// RecordMissedGrant records that a session broke before one of its grants arrived. If that keeps happening, the worker
-// gets no leases for a while. Its heartbeats can't show that it has recovered, because they travel in the other
-// direction.
-func (f *Fleet) RecordMissedGrant(worker *Worker, now model.Time) {
-	const suspectAfter, cooldown = 3, time.Minute
-	worker.missedGrants++
-	if worker.missedGrants >= suspectAfter {
-		worker.cooldownEndsAt = now.Add(cooldown)
-		f.reindexWorker(worker)
-	}
-}
-
-// RecordMessage records a message from a worker.
-func (f *Fleet) RecordMessage(worker *Worker, now model.Time) {
-	worker.LastMessageAt = now
-	f.updateGossipConflict(worker)
-	if worker.isSilent {
-		worker.isSilent = false
-		f.reindexWorker(worker)
-	}
-}
-
-// gossipConflict tracks a disagreement about a process: gossip suspects that the process is dead, but its session is
-// active.
-type gossipConflict struct {
-	startedAt       model.Time // when the disagreement began; 0 if there is none
-	isGossipIgnored bool       // gossip is ignored, unless it reports that the process left
-}
-
-// updateGossipConflict overrules gossip if a worker keeps sending messages although gossip has suspected it for a whole
-// lease period. Gossip's probes can't reach a worker behind NAT or a firewall, so such a worker would otherwise
-// get no leases.
-func (f *Fleet) updateGossipConflict(worker *Worker) {
-	switch {
-	case worker.gossipState != pb.GossipState_GOSSIP_STATE_SUSPECT && worker.gossipState != pb.GossipState_GOSSIP_STATE_DEAD:
-		worker.gossipConflict.startedAt = 0
-	case worker.gossipConflict.startedAt == 0:
-		worker.gossipConflict.startedAt = worker.LastMessageAt
-	case worker.LastMessageAt >= worker.gossipConflict.startedAt.Add(f.cfg.LeaseDuration):
-		worker.gossipState = pb.GossipState_GOSSIP_STATE_UNSPECIFIED
-		worker.gossipConflict.isGossipIgnored = true
-		f.reindexWorker(worker)
-	}
-}
-
-// MarkSilent records that a lease expired. The worker gets no leases until its next message.
-func (f *Fleet) MarkSilent(worker *Worker) {
-	worker.isSilent = true
-	f.reindexWorker(worker)
-}
-
-// MarkPortClosed records that a worker's address refused a connection after its session broke.
-func (f *Fleet) MarkPortClosed(worker *Worker) { worker.isPortClosed = true }
 
 // SetRefusesShuffleCopies updates Worker.RefusesShuffleCopies.
 func (f *Fleet) SetRefusesShuffleCopies(worker *Worker, refuses bool) {
@@ -275,55 +127,6 @@ func (f *Fleet) ReleaseSlots(worker *Worker, slots int) {
 // FreeSlots returns the worker's number of free slots.
 func (worker *Worker) FreeSlots() int { return max(worker.Slots-worker.LeasedSlots, 0) }
 
-// LivenessReason explains why a worker is suspected or disconnected.
-func (worker *Worker) LivenessReason(now model.Time) string {
-	suspected := worker.isSuspectedByGossip()
-	switch {
-	case worker.cooldownEndsAt > 0 && !worker.IsDead(now):
-		return "its leases keep getting lost on the way to it, so its network may be dropping large packets (check the MTU)"
-	case worker.IsFlapping() && !worker.IsDead(now):
-		return "it keeps reconnecting without delivering a heartbeat, so its network may be dropping large packets (check the MTU)"
-	case worker.SessionState(now) == pb.SessionState_SESSION_STATE_SILENT && suspected:
-		return "it is silent, and " + gossipStatePhrases[worker.gossipState]
-	case worker.SessionState(now) == pb.SessionState_SESSION_STATE_SILENT:
-		return "it is silent: its heartbeats have stopped"
-	case worker.IsAttached:
-		return gossipStatePhrases[worker.gossipState] + ", but it is connected"
-	case worker.Session == 0:
-		return "it has not attached since this coordinator became leader"
-	case worker.IsDraining && worker.isPortClosed:
-		return "it shut down cleanly"
-	case worker.IsDraining && !suspected:
-		return "it has disconnected during its drain"
-	case worker.isPortClosed:
-		return "its connection broke, and its address refuses connections"
-	case suspected:
-		return "its connection broke, and " + gossipStatePhrases[worker.gossipState]
-	}
-	return "its connection broke"
-}
-
-// GossipState returns the gossip state of a worker.
-func (worker *Worker) GossipState() pb.GossipState {
-	if worker.Session == 0 {
-		return worker.unattachedProcess.gossipState
-	}
-	return worker.gossipState
-}
-
-// SessionState returns whether the worker seems alive, judging only by its session.
-func (worker *Worker) SessionState(now model.Time) pb.SessionState {
-	switch {
-	case worker.Session == 0:
-		return pb.SessionState_SESSION_STATE_UNSPECIFIED
-	case !worker.IsAttached:
-		return pb.SessionState_SESSION_STATE_BROKEN
-	case worker.isSilent || worker.IsFlapping() || now >= worker.silenceDeadline():
-		return pb.SessionState_SESSION_STATE_SILENT
-	}
-	return pb.SessionState_SESSION_STATE_ALIVE
-}
-
 // RecordFailure records a failed attempt.
 func (f *Fleet) RecordFailure(worker *Worker) {
 	worker.FailedAttempts++
@@ -336,9 +139,4 @@ func (f *Fleet) RecordSuccess(worker *Worker) {
 	worker.FinishedBatches++
 	worker.missedGrants = 0
 	worker.lastAttemptFailed = false
-}
-
-// isSuspectedByGossip reports whether gossip says that the worker is suspect, is dead, or has left.
-func (worker *Worker) isSuspectedByGossip() bool {
-	return worker.gossipState != pb.GossipState_GOSSIP_STATE_UNSPECIFIED && worker.gossipState != pb.GossipState_GOSSIP_STATE_ALIVE
 }

@@ -1,0 +1,102 @@
+package workers
+
+import (
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+)
+
+// Gossip reports on processes, which it identifies by a worker's name and an incarnation. A report about the process
+// that last attached under that name becomes the worker's gossip state. A report about any other process is kept
+// aside, and takes effect if that process attaches.
+
+// RecordGossip records what gossip reports about a worker's process. If that process is the one that attached most
+// recently under the worker's name, RecordGossip returns the worker. Otherwise it returns nil.
+func (f *Fleet) RecordGossip(id model.WorkerID, incarnation uint64, state pb.GossipState) *Worker {
+	worker := f.workersByID[id]
+	if worker == nil {
+		if isDeadOrLeft(state) || len(f.workersByID) >= 2*f.cfg.MaxWorkers {
+			return nil
+		}
+		worker = f.getOrAddWorker(id)
+	}
+
+	if worker.Session != 0 && incarnation == worker.Incarnation {
+		if !worker.gossipConflict.isGossipIgnored || state == pb.GossipState_GOSSIP_STATE_LEFT {
+			worker.gossipState = state
+		}
+		f.reindexWorker(worker)
+		return worker
+	}
+
+	// The report is about a process that has not attached. Gossip soon forgets a member that has left, but the fleet
+	// must remember the departure. Otherwise a worker that drained during a failover would be listed as dead when the
+	// new leader stops waiting for it.
+	known := worker.unattachedProcess
+	hasLeft := known.incarnation == incarnation && known.gossipState == pb.GossipState_GOSSIP_STATE_LEFT
+	forgetsDeparture := hasLeft && state == pb.GossipState_GOSSIP_STATE_UNSPECIFIED
+	if incarnation >= known.incarnation && !forgetsDeparture {
+		worker.unattachedProcess = unattachedProcess{incarnation: incarnation, gossipState: state}
+	}
+
+	if worker.Session == 0 && !worker.IsExpected && !worker.unattachedProcess.isAlive() {
+		delete(f.workersByID, id)
+	}
+	return nil
+}
+
+// GossipState returns the gossip state of a worker.
+func (worker *Worker) GossipState() pb.GossipState {
+	if worker.Session == 0 {
+		return worker.unattachedProcess.gossipState
+	}
+	return worker.gossipState
+}
+
+// isSuspectedByGossip reports whether gossip says that the worker is suspect, is dead, or has left.
+func (worker *Worker) isSuspectedByGossip() bool {
+	return worker.gossipState != pb.GossipState_GOSSIP_STATE_UNSPECIFIED && worker.gossipState != pb.GossipState_GOSSIP_STATE_ALIVE
+}
+
+func isDeadOrLeft(state pb.GossipState) bool {
+	return state == pb.GossipState_GOSSIP_STATE_DEAD || state == pb.GossipState_GOSSIP_STATE_LEFT
+}
+
+// unattachedProcess is the gossip state of a process that has not attached.
+type unattachedProcess struct {
+	incarnation uint64
+	gossipState pb.GossipState
+}
+
+func (p unattachedProcess) isAlive() bool {
+	return p.gossipState == pb.GossipState_GOSSIP_STATE_ALIVE || p.gossipState == pb.GossipState_GOSSIP_STATE_SUSPECT
+}
+
+func (p unattachedProcess) gossipStateFor(incarnation uint64) pb.GossipState {
+	if p.incarnation == incarnation {
+		return p.gossipState
+	}
+	return pb.GossipState_GOSSIP_STATE_UNSPECIFIED
+}
+
+// gossipConflict tracks a disagreement about a process: gossip suspects that the process is dead, but its session is
+// active.
+type gossipConflict struct {
+	startedAt       model.Time // when the disagreement began; 0 if there is none
+	isGossipIgnored bool       // gossip is ignored, unless it reports that the process left
+}
+
+// updateGossipConflict overrules gossip if a worker keeps sending messages although gossip has suspected it for a whole
+// lease period. Gossip's probes can't reach a worker behind NAT or a firewall, so such a worker would otherwise
+// get no leases.
+func (f *Fleet) updateGossipConflict(worker *Worker) {
+	switch {
+	case worker.gossipState != pb.GossipState_GOSSIP_STATE_SUSPECT && worker.gossipState != pb.GossipState_GOSSIP_STATE_DEAD:
+		worker.gossipConflict.startedAt = 0
+	case worker.gossipConflict.startedAt == 0:
+		worker.gossipConflict.startedAt = worker.LastMessageAt
+	case worker.LastMessageAt >= worker.gossipConflict.startedAt.Add(f.cfg.LeaseDuration):
+		worker.gossipState = pb.GossipState_GOSSIP_STATE_UNSPECIFIED
+		worker.gossipConflict.isGossipIgnored = true
+		f.reindexWorker(worker)
+	}
+}

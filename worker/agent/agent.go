@@ -219,9 +219,9 @@ func (a *Agent) runLocked(fn func()) {
 }
 
 // stepSession passes an event to the session machine, and carries out the effects that the machine returns.
-func (a *Agent) stepSession(e session.Event) {
+func (a *Agent) stepSession(event session.Event) {
 	now := session.Time(awake.Since(a.startedAt))
-	for _, order := range a.sessionMachine.Step(now, rand.Uint64(), e) {
+	for _, order := range a.sessionMachine.Step(now, rand.Uint64(), event) {
 		a.executeOrder(order)
 	}
 	if a.storeRouter != nil && !a.sessionMachine.IsAttached() {
@@ -233,29 +233,29 @@ func (a *Agent) stepSession(e session.Event) {
 }
 
 func (a *Agent) executeOrder(order session.Order) {
-	switch e := order.(type) {
+	switch order := order.(type) {
 	case session.OpenLink:
-		a.openLink(e.Session)
+		a.openLink(order.Session)
 	case session.SendMessage:
-		a.queueMessage(e.Message)
+		a.queueMessage(order.Message)
 	case session.SendHeartbeat:
-		a.queueHeartbeat(e)
+		a.queueHeartbeat(order)
 	case session.StartLease:
-		a.startAttempt(e.Lease)
+		a.startAttempt(order.Lease)
 	case session.KillLease:
-		a.cancelAttempt(e)
+		a.cancelAttempt(order)
 	case session.DiscardOutput:
-		a.discardRefusedOutputs(e.Outcome)
+		a.discardRefusedOutputs(order.Outcome)
 	case session.ExitAfterDrain:
-		a.recordExitReason(e.Reason)
+		a.recordExitReason(order.Reason)
 		a.cancelRun()
 	case session.ExitAfterRefusal:
 		a.exitErr = a.lastDisconnect.err
 		a.cancelRun()
 	case session.ScheduleWake:
-		a.wakeTimer.Reset(max(0, e.At.Sub(session.Time(awake.Since(a.startedAt)))))
+		a.wakeTimer.Reset(max(0, order.At.Sub(session.Time(awake.Since(a.startedAt)))))
 	default:
-		panic(fmt.Sprintf("agent: unknown effect %T", e))
+		panic(fmt.Sprintf("agent: unknown effect %T", order))
 	}
 }
 

@@ -16,58 +16,58 @@ import (
 
 // startAttempt passes a lease to a free slot. A slot sharer needs no slot, and runs in its own goroutine.
 func (a *Agent) startAttempt(lease session.Lease) {
-	r := lease.Payload.(*activeAttempt)
-	r.ctx, r.cancel = context.WithCancelCause(a.ctx)
-	r.blockingCleanups = a.pendingCleanupsForJob(r.lease.GetRange().GetJob())
-	r.progress.OnUrgentProgress = func() { a.runLocked(func() { a.stepSession(session.ProgressMade{}) }) }
-	r.progress.Shutdown = processor.Shutdown{
-		Begun: a.drainSignalCtx.Done(), HandBack: func() { r.cancel(attempt.ErrDrained) }, Interrupted: a.interrupted,
+	active := lease.Payload.(*activeAttempt)
+	active.ctx, active.cancel = context.WithCancelCause(a.ctx)
+	active.blockingCleanups = a.pendingCleanupsForJob(active.lease.GetRange().GetJob())
+	active.progress.OnUrgentProgress = func() { a.runLocked(func() { a.stepSession(session.ProgressMade{}) }) }
+	active.progress.Shutdown = processor.Shutdown{
+		Begun: a.drainSignalCtx.Done(), HandBack: func() { active.cancel(attempt.ErrDrained) }, Interrupted: a.interrupted,
 	}
-	a.attemptsByFence[lease.Fence] = r
+	a.attemptsByFence[lease.Fence] = active
 	if lease.IsSlotSharer {
-		a.goroutines.Go(func() { a.runAttempt(r) })
+		a.goroutines.Go(func() { a.runAttempt(active) })
 		return
 	}
 	a.goroutines.Add(1)
-	a.slotQueue <- r
+	a.slotQueue <- active
 }
 
 // cancelAttempt cancels an attempt. The attempt still reports its outcome.
-func (a *Agent) cancelAttempt(e session.KillLease) {
-	r := a.attemptsByFence[e.Fence]
+func (a *Agent) cancelAttempt(order session.KillLease) {
+	active := a.attemptsByFence[order.Fence]
 	switch {
-	case r == nil: // the attempt has just ended, so there is nothing to cancel
-	case e.IsDrainTimeout:
-		r.cancel(attempt.ErrDrained)
+	case active == nil: // the attempt has just ended, so there is nothing to cancel
+	case order.IsDrainTimeout:
+		active.cancel(attempt.ErrDrained)
 	default:
-		r.cancel(attempt.ErrRevoked)
+		active.cancel(attempt.ErrRevoked)
 	}
 }
 
 // runSlotLoop runs attempts, one at a time. Using one goroutine for all of them avoids growing a new stack for each
 // attempt.
 func (a *Agent) runSlotLoop() {
-	for r := range a.slotQueue {
-		a.runAttempt(r)
+	for active := range a.slotQueue {
+		a.runAttempt(active)
 		a.goroutines.Done()
 	}
 }
 
 // runAttempt runs one attempt, and gives its outcome to the session machine.
-func (a *Agent) runAttempt(r *activeAttempt) {
-	defer r.cancel(nil)
-	r.awaitCleanups(r.ctx)
-	a.processPool.EndStaleProcesses(r.ctx, r.job, time.Now())
-	ctx, stop := withLeaseTimeout(awake.WithHolds(r.ctx), r.lease)
+func (a *Agent) runAttempt(active *activeAttempt) {
+	defer active.cancel(nil)
+	active.awaitCleanups(active.ctx)
+	a.processPool.EndStaleProcesses(active.ctx, active.job, time.Now())
+	ctx, stop := withLeaseTimeout(awake.WithHolds(active.ctx), active.lease)
 	defer stop()
-	ctx, endSpan := a.startLeaseSpan(ctx, r)
-	r.runnerCtx.Store(&ctx)
-	if !r.lease.GetSharesSlot() {
+	ctx, endSpan := a.startLeaseSpan(ctx, active)
+	active.runnerCtx.Store(&ctx)
+	if !active.lease.GetSharesSlot() {
 		a.busySlotCount.Add(1)
 	}
-	outcome := a.runner.Run(a.withQueryPlanningLimits(ctx, r), r.lease, r.job, &r.progress)
-	r.runnerCtx.Store(nil)
-	if !r.lease.GetSharesSlot() {
+	outcome := a.runner.Run(a.withQueryPlanningLimits(ctx, active), active.lease, active.job, &active.progress)
+	active.runnerCtx.Store(nil)
+	if !active.lease.GetSharesSlot() {
 		a.busySlotCount.Add(-1)
 	}
 	if a.config.AfterAttempt != nil {
@@ -75,10 +75,10 @@ func (a *Agent) runAttempt(r *activeAttempt) {
 	}
 	endSpan(outcome)
 	a.recordFailedOutcome(outcome)
-	finished := session.LeaseFinished{Fence: fenceFromProto(r.lease.GetFence()), Result: outcome, ResultBytes: int64(proto.Size(outcome))}
+	finished := session.LeaseFinished{Fence: fenceFromProto(active.lease.GetFence()), Result: outcome, ResultBytes: int64(proto.Size(outcome))}
 	a.runLocked(func() {
 		delete(a.attemptsByFence, finished.Fence)
-		r.progress.RecordEarlyStop(outcome)
+		active.progress.RecordEarlyStop(outcome)
 		a.stepSession(finished)
 		a.startReadyCleanups()
 	})

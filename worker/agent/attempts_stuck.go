@@ -21,7 +21,7 @@ const attemptStopTimeout = 30 * time.Second
 
 // withQueryPlanningLimits returns a context that limits DuckDB's query planning. If planning exceeds a limit, the attempt
 // fails.
-func (a *Agent) withQueryPlanningLimits(ctx context.Context, r *activeAttempt) context.Context {
+func (a *Agent) withQueryPlanningLimits(ctx context.Context, active *activeAttempt) context.Context {
 	limits := duckdb.DefaultLimits
 	if a.config.Supervisor != nil {
 		// Disable the memory limit for planning. Other attempts may be using the memory, and the supervisor
@@ -29,8 +29,8 @@ func (a *Agent) withQueryPlanningLimits(ctx context.Context, r *activeAttempt) c
 		limits.MemoryBytes = 0
 	}
 	limits.Exceeded = func(err error) {
-		r.cancel(processor.Fatal("%v", err))
-		a.restartForStuckAttempt(ctx, r, "ended itself, because DuckDB did not finish planning a query")
+		active.cancel(processor.Fatal("%v", err))
+		a.restartForStuckAttempt(ctx, active, "ended itself, because DuckDB did not finish planning a query")
 	}
 	return duckdb.WithLimits(ctx, limits)
 }
@@ -44,8 +44,8 @@ func (a *Agent) watchForStuckAttempts(stop <-chan struct{}) {
 			return
 		case <-tick:
 		}
-		if ctx, r := a.pollForStuckAttempt(time.Now()); r != nil {
-			a.restartForStuckAttempt(ctx, r, fmt.Sprintf("ended itself, because a batch did not stop within %v", attemptStopTimeout))
+		if ctx, active := a.pollForStuckAttempt(time.Now()); active != nil {
+			a.restartForStuckAttempt(ctx, active, fmt.Sprintf("ended itself, because a batch did not stop within %v", attemptStopTimeout))
 			return
 		}
 	}
@@ -56,13 +56,13 @@ func (a *Agent) watchForStuckAttempts(stop <-chan struct{}) {
 func (a *Agent) pollForStuckAttempt(now time.Time) (context.Context, *activeAttempt) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for _, r := range a.attemptsByFence {
-		switch ctx := r.runnerCtx.Load(); {
+	for _, active := range a.attemptsByFence {
+		switch ctx := active.runnerCtx.Load(); {
 		case ctx == nil || (*ctx).Err() == nil:
-		case r.stopDeadline.IsZero():
-			r.stopDeadline = now.Add(attemptStopTimeout)
-		case !now.Before(r.stopDeadline):
-			return *ctx, r
+		case active.stopDeadline.IsZero():
+			active.stopDeadline = now.Add(attemptStopTimeout)
+		case !now.Before(active.stopDeadline):
+			return *ctx, active
 		}
 	}
 	return nil, nil
@@ -70,11 +70,11 @@ func (a *Agent) pollForStuckAttempt(now time.Time) (context.Context, *activeAtte
 
 // restartForStuckAttempt ends the process to get rid of a stuck attempt, so that the supervisor starts a new process. The
 // attempt's context must have ended. Without a supervisor, restart does nothing.
-func (a *Agent) restartForStuckAttempt(ctx context.Context, r *activeAttempt, reason string) {
+func (a *Agent) restartForStuckAttempt(ctx context.Context, active *activeAttempt, reason string) {
 	if a.config.Supervisor == nil {
 		return
 	}
-	note, _ := proto.Marshal(a.runner.AbortedOutcome(ctx, r.lease, r.job)) // if this fails, the next process reports an ordinary crash
+	note, _ := proto.Marshal(a.runner.AbortedOutcome(ctx, active.lease, active.job)) // if this fails, the next process reports an ordinary crash
 	a.config.Supervisor.Restart(reason, note)
 }
 

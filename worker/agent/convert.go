@@ -11,18 +11,18 @@ import (
 
 // All conversions between protocol messages and the session machine's types are in this file.
 
-func (a *Agent) responseFromProto(r *workpb.SessionResponse) session.Response {
+func (a *Agent) responseFromProto(msg *workpb.SessionResponse) session.Response {
 	response := session.Response{
-		Grants: mapSlice(r.GetGrants(), a.leaseFromProto),
-		Acks: mapSlice(r.GetAcks(), func(ack *workpb.OutcomeAck) session.OutcomeAck {
+		Grants: mapSlice(msg.GetGrants(), a.leaseFromProto),
+		Acks: mapSlice(msg.GetAcks(), func(ack *workpb.OutcomeAck) session.OutcomeAck {
 			return session.OutcomeAck{Fence: fenceFromProto(ack.GetFence()), WasRefused: ack.GetRefusalReason() != ""}
 		}),
-		Revocations: mapSlice(r.GetRevokes(), func(revoke *workpb.Revoke) session.Revocation {
+		Revocations: mapSlice(msg.GetRevokes(), func(revoke *workpb.Revoke) session.Revocation {
 			return session.Revocation{Fence: fenceFromProto(revoke.GetFence()), OnlyIfQueued: revoke.GetOnlyIfQueued()}
 		}),
-		AckedHeartbeat: r.GetAckedHeartbeat(), ShouldDrain: r.GetDrain(), DrainGracePeriod: r.GetDrainTimeout().AsDuration(),
+		AckedHeartbeat: msg.GetAckedHeartbeat(), ShouldDrain: msg.GetDrain(), DrainGracePeriod: msg.GetDrainTimeout().AsDuration(),
 	}
-	if attached := r.GetAttached(); attached != nil {
+	if attached := msg.GetAttached(); attached != nil {
 		response.Attached = &session.AttachResponse{
 			Term: attached.GetTerm(), LeaseDuration: attached.GetLeaseDuration().AsDuration(), HeartbeatInterval: attached.GetHeartbeatInterval().AsDuration(),
 			LeasesToKeep: mapSlice(attached.GetLeasesToKeep(), fenceFromProto),
@@ -65,17 +65,17 @@ func (a *Agent) queueMessage(m session.Message) {
 }
 
 // queueHeartbeat queues a heartbeat, which replaces any unsent heartbeat.
-func (a *Agent) queueHeartbeat(e session.SendHeartbeat) {
-	heartbeat := &workpb.Heartbeat{Sequence: e.Sequence, UsedCores: a.resourceUsage.usedCores, UsedMemoryBytes: a.resourceUsage.memoryBytes, DiskFull: a.resourceUsage.isDiskFull}
+func (a *Agent) queueHeartbeat(order session.SendHeartbeat) {
+	heartbeat := &workpb.Heartbeat{Sequence: order.Sequence, UsedCores: a.resourceUsage.usedCores, UsedMemoryBytes: a.resourceUsage.memoryBytes, DiskFull: a.resourceUsage.isDiskFull}
 	heartbeat.RefusesCopies = a.refusesPartnerCopies()
 	a.startUsageMeasurement()
-	if e.IncludeProgress {
-		for _, r := range a.attemptsByFence {
-			heartbeat.Progress = append(heartbeat.Progress, r.progress.Snapshot(r.lease.GetFence()))
+	if order.IncludeProgress {
+		for _, active := range a.attemptsByFence {
+			heartbeat.Progress = append(heartbeat.Progress, active.progress.Snapshot(active.lease.GetFence()))
 		}
 	}
 	a.link.addToUnsentRequest(func(request *workpb.SessionRequest) {
-		if !e.IncludeProgress {
+		if !order.IncludeProgress {
 			// If this heartbeat replaces an unsent one, take over that heartbeat's progress.
 			heartbeat.Progress = request.GetHeartbeat().GetProgress()
 		}
@@ -101,14 +101,14 @@ func (a *Agent) attachToProto(attach *session.AttachRequest) *workpb.Attach {
 		Processors:  a.supportedProcessors(), DataRoots: c.DataRoots.All(), Jobs: a.knownJobNumbers(),
 		ReadsPrivateStore: a.privateStoreCheck.isReadable.Load(), TimeLeft: timeLeft, ExchangeAddress: a.shuffleServer.AdvertisedAddress(),
 		Leases: mapSlice(attach.Leases, func(held session.HeldLease) *workpb.HeldLease {
-			r := held.Lease.Payload.(*activeAttempt)
-			lease := r.lease
+			active := held.Lease.Payload.(*activeAttempt)
+			lease := active.lease
 			return &workpb.HeldLease{
 				Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), GpuMask: lease.GetGpuMask(),
 				Slots:        uint32(held.Lease.Slots),
 				HasStarted:   held.HasStarted,
 				SharesSlot:   held.Lease.IsSlotSharer,
-				ReturnedFrom: r.progress.ReturnedFromPosition(),
+				ReturnedFrom: active.progress.ReturnedFromPosition(),
 			}
 		}),
 	}

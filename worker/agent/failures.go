@@ -23,21 +23,21 @@ type failureLog struct {
 
 // recordFailedOutcome remembers a failed outcome, or the failed call at which a batch has stopped. If the worker's disk is full,
 // it logs that and marks the outcome.
-func (a *Agent) recordFailedOutcome(o *workpb.Outcome) {
-	failure := o.GetFailure()
-	switch o.GetClass() {
+func (a *Agent) recordFailedOutcome(outcome *workpb.Outcome) {
+	failure := outcome.GetFailure()
+	switch outcome.GetClass() {
 	case pb.OutcomeClass_OUTCOME_CLASS_DONE, pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS:
-		failure = o.GetEarlyStop().GetFailure()
+		failure = outcome.GetEarlyStop().GetFailure()
 		if failure == nil {
 			return
 		}
 	case pb.OutcomeClass_OUTCOME_CLASS_RETURNED, pb.OutcomeClass_OUTCOME_CLASS_CANCELLED:
 		return
 	}
-	if o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL {
-		o.DiskFull = !note.StoreFull.Caused(failure) && !note.OutputFull.Caused(failure)
+	if outcome.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL {
+		outcome.DiskFull = !note.StoreFull.Caused(failure) && !note.OutputFull.Caused(failure)
 	} else {
-		o.DiskFull = o.DiskFull || temp.MentionsFull(failure.GetMessage()+failure.GetDetail()) || a.tempFolder.Full()
+		outcome.DiskFull = outcome.DiskFull || temp.MentionsFull(failure.GetMessage()+failure.GetDetail()) || a.tempFolder.Full()
 	}
 	// Don't log the failure in `run`, which already prints it.
 	if a.config.IsSingleUser {
@@ -47,7 +47,7 @@ func (a *Agent) recordFailedOutcome(o *workpb.Outcome) {
 	failures.mu.Lock()
 	defer failures.mu.Unlock()
 	failures.lastMessage = protocol.Clip(failure.GetMessage(), maxLoggedFailureBytes)
-	if o.DiskFull && time.Since(failures.diskFullLoggedAt) >= logRepeatInterval {
+	if outcome.DiskFull && time.Since(failures.diskFullLoggedAt) >= logRepeatInterval {
 		failures.diskFullLoggedAt = time.Now()
 		a.log.Warn("a batch failed on a full disk: check --temp-dir", "temp", a.tempFolder.Path(), "error", failures.lastMessage)
 	}

@@ -23,29 +23,29 @@ type jobState struct {
 
 // addJobContext stores a job's context, so that later grants can refer to it.
 func (a *Agent) addJobContext(c *workpb.JobContext) {
-	k := a.getOrCreateJob(c.GetJob())
-	k.unusedContexts = append(k.unusedContexts, c)
+	state := a.getOrCreateJob(c.GetJob())
+	state.unusedContexts = append(state.unusedContexts, c)
 }
 
 // getOrCreateJob returns a job's state, and creates it if necessary. The coordinator announces the end of every such job.
 func (a *Agent) getOrCreateJob(job uint64) *jobState {
-	k := a.jobsByNumber[job]
-	if k == nil {
-		k = &jobState{
+	state := a.jobsByNumber[job]
+	if state == nil {
+		state = &jobState{
 			contextByStage: map[uint32]*workpb.JobContext{},
 			contextByRetry: map[uint32]*workpb.JobContext{},
 			permitsByStep:  map[uint32]*ratePermits{},
 		}
-		a.jobsByNumber[job] = k
+		a.jobsByNumber[job] = state
 	}
-	return k
+	return state
 }
 
 // forgetJobContexts drops the contexts of an earlier session. A new session sends each context again.
 func (a *Agent) forgetJobContexts() {
-	for _, k := range a.jobsByNumber {
-		k.unusedContexts = nil
-		clear(k.contextByStage)
+	for _, state := range a.jobsByNumber {
+		state.unusedContexts = nil
+		clear(state.contextByStage)
 	}
 }
 
@@ -105,8 +105,8 @@ type jobCleanup struct {
 // endJob forgets an ended job, and queues a cleanup that also removes its uncommitted output files.
 func (a *Agent) endJob(job uint64) {
 	c := a.queueJobCleanup(job)
-	if k := a.jobsByNumber[job]; k != nil {
-		c.jobContexts = slices.Collect(maps.Values(k.contextByRetry))
+	if state := a.jobsByNumber[job]; state != nil {
+		c.jobContexts = slices.Collect(maps.Values(state.contextByRetry))
 		delete(a.jobsByNumber, job)
 	}
 }
@@ -115,9 +115,9 @@ func (a *Agent) endJob(job uint64) {
 func (a *Agent) queueJobCleanup(job uint64) *jobCleanup {
 	a.dropLocalOutputs(a.shuffleServer.StopAcceptingCopies(job))
 	c := &jobCleanup{job: job, done: make(chan struct{})}
-	for _, r := range a.attemptsByFence {
-		if r.lease.GetRange().GetJob() == job {
-			c.blockingAttempts = append(c.blockingAttempts, r)
+	for _, active := range a.attemptsByFence {
+		if active.lease.GetRange().GetJob() == job {
+			c.blockingAttempts = append(c.blockingAttempts, active)
 		}
 	}
 	a.pendingCleanups = append(a.pendingCleanups, c)
@@ -144,8 +144,8 @@ func (c *jobCleanup) isDone() bool {
 }
 
 // isAttemptRunning reports whether an attempt is still in progress.
-func (a *Agent) isAttemptRunning(r *activeAttempt) bool {
-	return a.attemptsByFence[fenceFromProto(r.lease.GetFence())] == r
+func (a *Agent) isAttemptRunning(active *activeAttempt) bool {
+	return a.attemptsByFence[fenceFromProto(active.lease.GetFence())] == active
 }
 
 // startCleanup runs a cleanup in the background. A program can be slow to exit, and must not block the session.
@@ -189,8 +189,8 @@ func (a *Agent) pendingCleanupsForJob(job uint64) (list []*jobCleanup) {
 }
 
 // awaitCleanups waits until the earlier runs of the attempt's job are cleaned up, or ctx ends.
-func (r *activeAttempt) awaitCleanups(ctx context.Context) {
-	for _, c := range r.blockingCleanups {
+func (active *activeAttempt) awaitCleanups(ctx context.Context) {
+	for _, c := range active.blockingCleanups {
 		select {
 		case <-c.done:
 		case <-ctx.Done():

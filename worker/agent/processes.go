@@ -63,7 +63,7 @@ type pooledProcess struct {
 	retainedUploads []uploadHold // see wrapToRetainUploads
 }
 
-func (x *pooledProcess) isIdle() bool { return x.runningBatchCount == 0 && !x.isExiting }
+func (p *pooledProcess) isIdle() bool { return p.runningBatchCount == 0 && !p.isExiting }
 
 // newProcessPool returns the pool for a worker with the given number of slots and the named GPUs.
 func newProcessPool(slots int, gpus []string) *processPool {
@@ -263,12 +263,12 @@ func (p *processPool) awaitChange(ctx context.Context) {
 	p.processChanged.Wait()
 }
 
-func (p *processPool) releaseProcess(x *pooledProcess) {
+func (p *processPool) releaseProcess(process *pooledProcess) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	x.runningBatchCount--
-	x.lastUsedAt = time.Now()
-	p.processes = append(slices.DeleteFunc(p.processes, func(y *pooledProcess) bool { return y == x }), x)
+	process.runningBatchCount--
+	process.lastUsedAt = time.Now()
+	p.processes = append(slices.DeleteFunc(p.processes, func(other *pooledProcess) bool { return other == process }), process)
 	p.processChanged.Broadcast()
 }
 
@@ -277,11 +277,11 @@ func (p *processPool) releaseProcess(x *pooledProcess) {
 func (p *processPool) EndStaleProcesses(ctx context.Context, job *workpb.JobContext, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	ended := p.endIdleMatching(func(x *pooledProcess) bool {
-		stale := !x.owningStep.isStream() && now.Sub(x.lastUsedAt) > staleProcessIdleTime
-		return x.owningStep.job.GetJob() != job.GetJob() && stale && !x.mayBeAdoptedBy(job)
+	ended := p.endIdleMatching(func(process *pooledProcess) bool {
+		stale := !process.owningStep.isStream() && now.Sub(process.lastUsedAt) > staleProcessIdleTime
+		return process.owningStep.job.GetJob() != job.GetJob() && stale && !process.mayBeAdoptedBy(job)
 	})
-	p.evictBlockingWarmProcesses(job, func(x *pooledProcess) bool { return slices.Contains(ended, x) })
+	p.evictBlockingWarmProcesses(job, func(process *pooledProcess) bool { return slices.Contains(ended, process) })
 	for p.containsAny(ended) && ctx.Err() == nil {
 		p.awaitChange(ctx)
 	}
@@ -308,7 +308,7 @@ func (p *processPool) Close() {
 	p.EndIdleProcesses()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for len(p.closingSteps) > 0 || slices.ContainsFunc(p.processes, func(x *pooledProcess) bool { return x.isExiting }) {
+	for len(p.closingSteps) > 0 || slices.ContainsFunc(p.processes, func(process *pooledProcess) bool { return process.isExiting }) {
 		p.processChanged.Wait()
 	}
 }

@@ -17,30 +17,30 @@ import (
 // endIdleMatching begins to end all idle processes that match, and returns them. Each stays in the pool until it has exited.
 // The caller holds the mutex.
 func (p *processPool) endIdleMatching(match func(*pooledProcess) bool) (ended []*pooledProcess) {
-	for _, x := range p.processes {
-		if x.isIdle() && match(x) {
-			x.isExiting = true
-			x.stopKeepWarmTimer()
-			ended = append(ended, x)
-			go p.closeAndRemove(x)
+	for _, process := range p.processes {
+		if process.isIdle() && match(process) {
+			process.isExiting = true
+			process.stopKeepWarmTimer()
+			ended = append(ended, process)
+			go p.closeAndRemove(process)
 		}
 	}
 	return ended
 }
 
-func (p *processPool) closeAndRemove(x *pooledProcess) {
-	if err := x.Close(); err != nil {
-		x.owningStep.exitWarningOnce.Do(func() { p.warnOfExitError(x.owningStep.job, err) })
+func (p *processPool) closeAndRemove(process *pooledProcess) {
+	if err := process.Close(); err != nil {
+		process.owningStep.exitWarningOnce.Do(func() { p.warnOfExitError(process.owningStep.job, err) })
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.processes = slices.DeleteFunc(p.processes, func(y *pooledProcess) bool { return y == x })
+	p.processes = slices.DeleteFunc(p.processes, func(other *pooledProcess) bool { return other == process })
 	p.processChanged.Broadcast()
 }
 
 // containsAny reports whether any of the given processes has yet to exit. The caller holds the mutex.
 func (p *processPool) containsAny(list []*pooledProcess) bool {
-	return slices.ContainsFunc(list, func(x *pooledProcess) bool { return slices.Contains(p.processes, x) })
+	return slices.ContainsFunc(list, func(process *pooledProcess) bool { return slices.Contains(p.processes, process) })
 }
 
 // EndIdleProcesses begins to end all idle processes.

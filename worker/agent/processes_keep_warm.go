@@ -115,16 +115,18 @@ func (s *pooledStep) warnOfWrittenFiles(process *pooledProcess, a *processor.Att
 func (p *processPool) EvictUploadHolders() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for _, x := range p.endIdleMatching(func(x *pooledProcess) bool { return x.keepWarmTimer != nil && len(x.retainedUploads) > 0 }) {
-		x.evict()
+	for _, process := range p.endIdleMatching(func(process *pooledProcess) bool {
+		return process.keepWarmTimer != nil && len(process.retainedUploads) > 0
+	}) {
+		process.evict()
 	}
 }
 
 // Close ends the process, and then releases the uploads that it has used.
-func (x *pooledProcess) Close() error {
-	err := x.Step.Close()
-	for _, r := range x.retainedUploads {
-		err = errors.Join(err, r.release())
+func (p *pooledProcess) Close() error {
+	err := p.Step.Close()
+	for _, hold := range p.retainedUploads {
+		err = errors.Join(err, hold.release())
 	}
 	return err
 }
@@ -141,12 +143,12 @@ func (s *pooledStep) reuseKey(a *processor.Attempt) processReuseKey {
 	}
 }
 
-func (x *pooledProcess) isReusable() bool { return x.reuseKey != processReuseKey{} }
+func (p *pooledProcess) isReusable() bool { return p.reuseKey != processReuseKey{} }
 
 // mayBeAdoptedBy reports whether a job might adopt the process. It can't compare steps, because the job's first leases
 // may be for planning or for earlier stages.
-func (x *pooledProcess) mayBeAdoptedBy(job *workpb.JobContext) bool {
-	return x.isReusable() && keepWarmDuration(job) > 0 && x.reuseKey.user == job.GetUser()
+func (p *pooledProcess) mayBeAdoptedBy(job *workpb.JobContext) bool {
+	return p.isReusable() && keepWarmDuration(job) > 0 && p.reuseKey.user == job.GetUser()
 }
 
 // tryAdoptProcess takes over an idle process with the given key for one batch, or returns nil. The process's previous step
@@ -187,10 +189,10 @@ func (s *pooledStep) endUnadoptedProcesses() {
 // evictBlockingWarmProcesses shortens the exit grace of other jobs' kept processes that are ending and in the way of the given job.
 // The caller holds the mutex.
 func (p *processPool) evictBlockingWarmProcesses(waitingJob *workpb.JobContext, isBlocking func(*pooledProcess) bool) {
-	for _, x := range p.processes {
-		keptByOther := x.isReusable() && x.owningStep.job.GetJob() != waitingJob.GetJob()
-		if keptByOther && x.isExiting && isBlocking(x) {
-			x.evict()
+	for _, process := range p.processes {
+		keptByOther := process.isReusable() && process.owningStep.job.GetJob() != waitingJob.GetJob()
+		if keptByOther && process.isExiting && isBlocking(process) {
+			process.evict()
 		}
 	}
 }
@@ -206,26 +208,26 @@ func (p *processPool) SetBannedUsers(names []string) {
 
 // evictBannedProcesses evicts the processes of banned users that have outlived their steps. The caller holds the mutex.
 func (p *processPool) evictBannedProcesses() {
-	for _, x := range p.endIdleMatching(func(x *pooledProcess) bool {
-		return x.keepWarmTimer != nil && slices.Contains(p.bannedUsers, x.reuseKey.user)
+	for _, process := range p.endIdleMatching(func(process *pooledProcess) bool {
+		return process.keepWarmTimer != nil && slices.Contains(p.bannedUsers, process.reuseKey.user)
 	}) {
-		x.evict()
+		process.evict()
 	}
 }
 
-func (x *pooledProcess) stopKeepWarmTimer() {
-	if x.keepWarmTimer != nil {
-		x.keepWarmTimer.Stop()
-		x.keepWarmTimer = nil
+func (p *pooledProcess) stopKeepWarmTimer() {
+	if p.keepWarmTimer != nil {
+		p.keepWarmTimer.Stop()
+		p.keepWarmTimer = nil
 	}
 }
 
 // forbidReuse makes a process end with its step. After a failed or cancelled batch, the process may be broken, or
 // its threads may still be running that batch's calls.
-func (p *processPool) forbidReuse(x *pooledProcess) {
+func (p *processPool) forbidReuse(process *pooledProcess) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	x.reuseKey = processReuseKey{}
+	process.reuseKey = processReuseKey{}
 }
 
 // muteLogAfterClose wraps an attempt's Log so that it discards text after the step has closed. An idle process keeps

@@ -56,7 +56,7 @@ func (a *Agent) awaitRatePermit(ctx context.Context, job uint64, step uint32) er
 	a.runLocked(func() {
 		// If the job is unknown, don't queue the call. The job's leases have been revoked, so ctx will end the
 		// wait.
-		if k := a.jobsByNumber[job]; k != nil && k.getOrCreatePermits(step).takeOrEnqueue(granted, time.Now()) {
+		if state := a.jobsByNumber[job]; state != nil && state.getOrCreatePermits(step).takeOrEnqueue(granted, time.Now()) {
 			a.requestStepPermits(job, step)
 		}
 	})
@@ -66,8 +66,8 @@ func (a *Agent) awaitRatePermit(ctx context.Context, job uint64, step uint32) er
 	case <-ctx.Done():
 	}
 	a.runLocked(func() {
-		if k := a.jobsByNumber[job]; k != nil {
-			p := k.getOrCreatePermits(step)
+		if state := a.jobsByNumber[job]; state != nil {
+			p := state.getOrCreatePermits(step)
 			p.waitingCalls = slices.DeleteFunc(p.waitingCalls, func(c chan struct{}) bool { return c == granted })
 		}
 	})
@@ -94,8 +94,8 @@ func (a *Agent) requestStepPermits(job uint64, step uint32) {
 // session ended or because the job had no lease on this worker.
 func (a *Agent) handleRatePermits(response *workpb.SessionResponse) {
 	for _, p := range response.GetGrantedPermits() {
-		if k := a.jobsByNumber[p.GetJob()]; k != nil {
-			k.getOrCreatePermits(p.GetStep()).addGranted(int(p.GetCalls()), time.Now())
+		if state := a.jobsByNumber[p.GetJob()]; state != nil {
+			state.getOrCreatePermits(p.GetStep()).addGranted(int(p.GetCalls()), time.Now())
 			a.requestStepPermits(p.GetJob(), p.GetStep())
 		}
 	}

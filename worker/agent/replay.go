@@ -155,25 +155,25 @@ func (a *Agent) narrowLeaseToDeadLetter(ctx context.Context, job *workpb.JobCont
 }
 
 // isFileUnchanged reports whether a file can be read here, and is unchanged since planning.
-func (a *Agent) isFileUnchanged(ctx context.Context, f *workpb.Fragment) bool {
-	now, err := source.Current(ctx, f, a.config.DataRoots)
-	return err == nil && proto.Equal(now, f)
+func (a *Agent) isFileUnchanged(ctx context.Context, fragment *workpb.Fragment) bool {
+	now, err := source.Current(ctx, fragment, a.config.DataRoots)
+	return err == nil && proto.Equal(now, fragment)
 }
 
-func isUploaded(job *workpb.JobContext, f *workpb.Fragment) bool {
+func isUploaded(job *workpb.JobContext, fragment *workpb.Fragment) bool {
 	return slices.ContainsFunc(job.GetUploads(), func(u *pb.Upload) bool {
-		return !u.GetProgram() && u.GetPath() == source.Stored(f).GetPath()
+		return !u.GetProgram() && u.GetPath() == source.Stored(fragment).GetPath()
 	})
 }
 
 // csvHeaderForDeadLetter returns the CSV header to put before a dead letter's record in a file of its own. It returns nil for a
 // record at offset 0, which already includes the header.
-func csvHeaderForDeadLetter(plan *workpb.Plan, dialect *reader.Dialect, f *workpb.Fragment, letter *pb.DeadLetter) []byte {
+func csvHeaderForDeadLetter(plan *workpb.Plan, dialect *reader.Dialect, fragment *workpb.Fragment, letter *pb.DeadLetter) []byte {
 	if plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader() || letter.GetOffset() == 0 {
 		return nil
 	}
 	names := format.NamesOf(plan.GetColumns())
-	if n := int(f.GetHeader()); n > 0 && n <= len(plan.GetHeaders()) {
+	if n := int(fragment.GetHeader()); n > 0 && n <= len(plan.GetHeaders()) {
 		names = plan.GetHeaders()[n-1].GetNames()
 	}
 	return dialect.AppendRecord(nil, names)
@@ -181,25 +181,25 @@ func csvHeaderForDeadLetter(plan *workpb.Plan, dialect *reader.Dialect, f *workp
 
 // replaceInputWithText makes a lease read the given text instead of its file. To do so, it stores the text as an upload
 // under the file's path.
-func (a *Agent) replaceInputWithText(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, f *workpb.Fragment, text []byte) error {
+func (a *Agent) replaceInputWithText(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, fragment *workpb.Fragment, text []byte) error {
 	size := int64(len(text))
 	table := protocol.ScannedTable(job)
 	src, plan := protocol.Scanned(job)
 	// Appending is enough, because the last upload of a path overrides earlier ones.
 	job.Uploads = append(job.GetUploads(), &pb.Upload{
-		Path: f.GetPath(), Name: f.GetName(), SizeBytes: size, ModifiedUnixNanos: f.GetModifiedUnixNanos(),
+		Path: fragment.GetPath(), Name: fragment.GetName(), SizeBytes: size, ModifiedUnixNanos: fragment.GetModifiedUnixNanos(),
 		Table: table != nil, TableName: table.GetName(),
 	})
-	f.SizeBytes = size
-	f.Extent = size
-	f.Records = -1
-	f.Compression = pb.Compression_COMPRESSION_NONE
-	f.Whole = false
-	f.Numbered = false
-	f.Assumed = false
-	f.Section = nil
-	f.Member = nil
-	lease.Splits = []*workpb.Split{{To: size, Source: f}}
+	fragment.SizeBytes = size
+	fragment.Extent = size
+	fragment.Records = -1
+	fragment.Compression = pb.Compression_COMPRESSION_NONE
+	fragment.Whole = false
+	fragment.Numbered = false
+	fragment.Assumed = false
+	fragment.Section = nil
+	fragment.Member = nil
+	lease.Splits = []*workpb.Split{{To: size, Source: fragment}}
 	if csv := plan.GetCsv(); csv != nil {
 		csv.Skip = nil
 	}

@@ -171,11 +171,11 @@ func (a *Agent) isInDataRoot(address string) bool {
 
 // checkStoreWritable checks that the worker can write to a store, by creating and deleting an object. Some workers have
 // read-only access.
-func checkStoreWritable(ctx context.Context, in store.Store, name string) error {
-	if err := in.Create(ctx, name, strings.NewReader(name)); err != nil && !errors.Is(err, store.ErrExists) {
+func checkStoreWritable(ctx context.Context, s store.Store, name string) error {
+	if err := s.Create(ctx, name, strings.NewReader(name)); err != nil && !errors.Is(err, store.ErrExists) {
 		return err
 	}
-	return in.Delete(ctx, name)
+	return s.Delete(ctx, name)
 }
 
 // checkFolderHasProbe returns an error if a store's folder lacks the coordinator's probe object. The check comes before
@@ -196,8 +196,8 @@ const maxProbeBytes = 1 << 10
 
 // checkStoreHasProbe checks that a store has the coordinator's probe. A probe is a test object whose content is its own
 // name.
-func checkStoreHasProbe(ctx context.Context, in store.Store, probe string) error {
-	object, err := in.Read(ctx, probe, 0, maxProbeBytes)
+func checkStoreHasProbe(ctx context.Context, s store.Store, probe string) error {
+	object, err := s.Read(ctx, probe, 0, maxProbeBytes)
 	if err != nil {
 		return err
 	}

@@ -84,13 +84,13 @@ func (a *Agent) dialDriver(ctx context.Context, job uint64) (io.ReadWriteCloser,
 func (a *Agent) prepareLocalDriver(job uint64) *activeAttempt {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for _, r := range a.attemptsByFence {
-		drives := r.lease.GetRange().GetJob() == job && r.lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS
-		if drives && r.ctx.Err() == nil {
-			if r.executorConns == nil {
-				r.executorConns = make(chan io.ReadWriteCloser)
+	for _, active := range a.attemptsByFence {
+		drives := active.lease.GetRange().GetJob() == job && active.lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS
+		if drives && active.ctx.Err() == nil {
+			if active.executorConns == nil {
+				active.executorConns = make(chan io.ReadWriteCloser)
 			}
-			return r
+			return active
 		}
 	}
 	return nil

@@ -29,14 +29,14 @@ func shouldTraceLease(lease *workpb.Lease) bool {
 }
 
 // startLeaseSpan starts a lease's span if its job is traced. The returned function ends the span.
-func (a *Agent) startLeaseSpan(ctx context.Context, r *activeAttempt) (context.Context, func(*workpb.Outcome)) {
-	if r.job.GetTraceParent() == "" || !shouldTraceLease(r.lease) {
+func (a *Agent) startLeaseSpan(ctx context.Context, active *activeAttempt) (context.Context, func(*workpb.Outcome)) {
+	if active.job.GetTraceParent() == "" || !shouldTraceLease(active.lease) {
 		return ctx, func(*workpb.Outcome) {}
 	}
-	ctx, span := telemetry.StartChildSpan(telemetry.WithTraceParent(ctx, r.job.GetTraceParent()), "lease",
-		attribute.String("millrace.job", r.job.GetJobId()), attribute.String("millrace.kind", jobspec.ShortName(r.lease.GetKind())),
-		attribute.String("millrace.stage", r.job.GetStage().GetName()), attribute.Int64("millrace.batch", int64(r.lease.GetBatch())),
-		attribute.Int64("millrace.attempt", int64(r.lease.GetAttempt())), attribute.String("millrace.worker", a.config.Name))
+	ctx, span := telemetry.StartChildSpan(telemetry.WithTraceParent(ctx, active.job.GetTraceParent()), "lease",
+		attribute.String("millrace.job", active.job.GetJobId()), attribute.String("millrace.kind", jobspec.ShortName(active.lease.GetKind())),
+		attribute.String("millrace.stage", active.job.GetStage().GetName()), attribute.Int64("millrace.batch", int64(active.lease.GetBatch())),
+		attribute.Int64("millrace.attempt", int64(active.lease.GetAttempt())), attribute.String("millrace.worker", a.config.Name))
 	return ctx, func(o *workpb.Outcome) {
 		span.SetAttributes(attribute.String("millrace.outcome", jobspec.ShortName(o.GetClass())),
 			attribute.Int64("millrace.records", o.GetCounters().GetRecordsIn()), attribute.Int64("millrace.bytes", o.GetCounters().GetBytesIn()))

@@ -31,12 +31,12 @@ const (
 
 // startUsageMeasurement updates a.usage in the background, because a heartbeat must not wait for that.
 func (a *Agent) startUsageMeasurement() {
-	u := &a.resourceUsage
+	usage := &a.resourceUsage
 	start := time.Now()
-	if u.isMeasuring || start.Before(u.nextMeasurementAt) || start.Sub(a.startedAt) < minUsageInterval {
+	if usage.isMeasuring || start.Before(usage.nextMeasurementAt) || start.Sub(a.startedAt) < minUsageInterval {
 		return
 	}
-	u.isMeasuring = true
+	usage.isMeasuring = true
 	a.goroutines.Go(func() {
 		cpu, memory := processTreeUsage("/proc", strconv.Itoa(os.Getpid()))
 		// Use a fallback on systems that have no /proc.
@@ -46,10 +46,10 @@ func (a *Agent) startUsageMeasurement() {
 		pause := min(max(usageIntervalFactor*time.Since(start), minUsageInterval), maxUsageInterval)
 		next := resourceUsage{memoryBytes: memory, isDiskFull: a.tempFolder.Full(), cpuTime: cpu, measuredAt: start, nextMeasurementAt: start.Add(pause)}
 		a.runLocked(func() {
-			if !u.measuredAt.IsZero() {
-				next.usedCores = float32(max(cpu-u.cpuTime, 0)) / float32(start.Sub(u.measuredAt))
+			if !usage.measuredAt.IsZero() {
+				next.usedCores = float32(max(cpu-usage.cpuTime, 0)) / float32(start.Sub(usage.measuredAt))
 			}
-			*u = next
+			*usage = next
 		})
 	})
 }

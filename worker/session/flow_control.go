@@ -28,30 +28,30 @@ type flowControl struct {
 // maxPrefetchRoundTrips limits prefetching to leases that take at most this many round trips.
 const maxPrefetchRoundTrips = 20
 
-func (c *flowControl) maxPrefetchDuration() time.Duration {
-	return maxPrefetchRoundTrips * c.roundTripTime
+func (f *flowControl) maxPrefetchDuration() time.Duration {
+	return maxPrefetchRoundTrips * f.roundTripTime
 }
 
-func (c *flowControl) recordLeaseEnd(duration time.Duration) {
-	c.endedLeaseCount++
-	c.sawShortLease = c.sawShortLease || duration <= c.maxPrefetchDuration()
+func (f *flowControl) recordLeaseEnd(duration time.Duration) {
+	f.endedLeaseCount++
+	f.sawShortLease = f.sawShortLease || duration <= f.maxPrefetchDuration()
 }
 
 // updatePrefetchDepth updates the prefetch depth from one round trip and the number of leases that ended during it. It smooths
 // both the round-trip time and the depth. So one stall doesn't make the worker hoard leases, and one lull doesn't
 // reset the depth.
-func (c *flowControl) updatePrefetchDepth(roundTrip time.Duration, leasesEnded uint64, slots int) {
+func (f *flowControl) updatePrefetchDepth(roundTrip time.Duration, leasesEnded uint64, slots int) {
 	roundTrip = max(roundTrip, time.Microsecond)
-	if c.roundTripTime > 0 {
-		roundTrip = min(roundTrip, 2*c.roundTripTime)
+	if f.roundTripTime > 0 {
+		roundTrip = min(roundTrip, 2*f.roundTripTime)
 	}
-	c.roundTripTime = roundTrip
-	wanted := c.prefetchDepth - (c.prefetchDepth+7)/8
-	if c.sawIdleSlot {
+	f.roundTripTime = roundTrip
+	wanted := f.prefetchDepth - (f.prefetchDepth+7)/8
+	if f.sawIdleSlot {
 		wanted = max(wanted, 2*int(leasesEnded))
 	}
-	c.prefetchDepth = min(max(wanted, slots), maxPrefetchDepth)
-	c.sawIdleSlot = false
+	f.prefetchDepth = min(max(wanted, slots), maxPrefetchDepth)
+	f.sawIdleSlot = false
 }
 
 // topUpCredit sends enough credit to fill the slots and the prefetch depth.

@@ -101,10 +101,10 @@ func (m *Machine) startWaitingLeases() {
 }
 
 // handleLeaseFinished frees the slots of a lease that has ended, and reports its outcome.
-func (m *Machine) handleLeaseFinished(f LeaseFinished) {
-	e := m.leases.byFence[f.Fence]
+func (m *Machine) handleLeaseFinished(event LeaseFinished) {
+	e := m.leases.byFence[event.Fence]
 	if e == nil || e.phase != leaseRunning {
-		panic(fmt.Sprintf("session: %+v finished, but is not running", f.Fence))
+		panic(fmt.Sprintf("session: %+v finished, but is not running", event.Fence))
 	}
 	m.leases.runningCount--
 	m.leases.slotsInUse -= e.lease.Slots
@@ -113,7 +113,7 @@ func (m *Machine) handleLeaseFinished(f LeaseFinished) {
 	} else {
 		m.flowControl.recordLeaseEnd(m.now.Sub(e.startedAt))
 	}
-	m.reportOutcome(e, f.Result, f.ResultBytes)
+	m.reportOutcome(e, event.Result, event.ResultBytes)
 }
 
 // returnUnstartedLease gives a lease that has not started back to the coordinator.
@@ -136,15 +136,15 @@ func (m *Machine) reportOutcome(e *leaseEntry, result any, bytes int64) {
 }
 
 // handleOutcomeAck forgets an outcome, and discards its output if it was refused.
-func (m *Machine) handleOutcomeAck(a OutcomeAck) {
-	e := m.leases.byFence[a.Fence]
+func (m *Machine) handleOutcomeAck(ack OutcomeAck) {
+	e := m.leases.byFence[ack.Fence]
 	if e == nil || e.phase != leaseFinished {
 		return
 	}
 	m.leases.unackedOutcomeCount--
 	m.leases.unackedOutcomeBytes -= e.memoryBytes()
-	delete(m.leases.byFence, a.Fence)
-	if a.WasRefused {
+	delete(m.leases.byFence, ack.Fence)
+	if ack.WasRefused {
 		m.emitOrder(DiscardOutput{e.outcome()})
 	}
 }

@@ -136,67 +136,67 @@ func (m *Machine) openLink() {
 }
 
 // handleLinkOpened sends the attach message, which lists the leases that the worker holds.
-func (m *Machine) handleLinkOpened(n Number) {
+func (m *Machine) handleLinkOpened(number Number) {
 	l := &m.link
-	if n != l.sessionNumber || l.phase != linkConnecting {
+	if number != l.sessionNumber || l.phase != linkConnecting {
 		return
 	}
 	l.phase = linkAttaching
 	l.inflightHeartbeats = append(l.inflightHeartbeats, inflightHeartbeat{0, m.now, m.flowControl.endedLeaseCount})
-	a := &AttachRequest{Session: n, RemainingRunTime: m.remainingRunTime()}
+	attach := &AttachRequest{Session: number, RemainingRunTime: m.remainingRunTime()}
 	for _, e := range m.leases.inGrantOrder() {
-		a.Leases = append(a.Leases, HeldLease{e.lease, e.phase != leaseWaiting})
+		attach.Leases = append(attach.Leases, HeldLease{e.lease, e.phase != leaseWaiting})
 	}
-	m.pendingMessage.Attach = a
+	m.pendingMessage.Attach = attach
 	m.pendingMessage.IsDraining = m.drain.isActive
 }
 
 func (m *Machine) handleResponse(e ResponseReceived) {
 	l := &m.link
-	r := &e.Response
+	response := &e.Response
 	if e.Session != l.sessionNumber || l.phase < linkAttaching {
 		return
 	}
-	if r.Attached != nil && l.phase == linkAttaching {
-		m.handleAttached(r.Attached)
+	if response.Attached != nil && l.phase == linkAttaching {
+		m.handleAttached(response.Attached)
 	}
 	if l.phase != linkAttached {
 		return
 	}
 	l.lastByteAt = m.now
 	l.anyConnLastByteAt = m.now
-	for _, lease := range r.Grants {
+	for _, lease := range response.Grants {
 		m.handleGrant(lease)
 	}
-	for _, a := range r.Acks {
-		m.handleOutcomeAck(a)
+	for _, ack := range response.Acks {
+		m.handleOutcomeAck(ack)
 	}
-	for _, revoke := range r.Revocations {
+	for _, revoke := range response.Revocations {
 		m.handleRevoke(revoke)
 	}
-	m.handleHeartbeatAck(r.AckedHeartbeat)
-	if r.ShouldDrain {
-		m.startDrain(r.DrainGracePeriod)
+	m.handleHeartbeatAck(response.AckedHeartbeat)
+	if response.ShouldDrain {
+		m.startDrain(response.DrainGracePeriod)
 	}
 }
 
 // handleAttached begins a session after the coordinator has answered the attach. The leases in AttachResponse.LeasesToKeep continue,
 // and the others end. The worker sends all its outcomes, even for leases that are not kept, because the
 // coordinator may still accept them.
-func (m *Machine) handleAttached(a *AttachResponse) {
+func (m *Machine) handleAttached(attached *AttachResponse) {
 	l := &m.link
 	if l.leaseDuration == 0 {
 		m.idleSince = m.now
 	}
 	l.phase = linkAttached
-	l.term = a.Term
+	l.term = attached.Term
 	l.refusedSince = 0
 	l.followedRedirect = false
-	l.leaseDuration = a.LeaseDuration
-	l.heartbeatInterval = max(min(a.HeartbeatInterval, a.LeaseDuration/3), time.Millisecond)
+	l.leaseDuration = attached.LeaseDuration
+	l.heartbeatInterval = max(min(attached.HeartbeatInterval, attached.LeaseDuration/3), time.Millisecond)
 	l.nextHeartbeatAt = m.now.Add(l.heartbeatInterval)
-	keep := make(map[Fence]bool, len(a.LeasesToKeep))
-	for _, f := range a.LeasesToKeep {
+	keep := make(map[Fence]bool, len(attached.LeasesToKeep))
+	for _, f := range attached.LeasesToKeep {
 		keep[f] = true
 	}
 	for _, e := range m.leases.inGrantOrder() {
@@ -238,10 +238,10 @@ func (m *Machine) handleHeartbeatAck(sequence uint64) {
 	l := &m.link
 	n := 0
 	for ; n < len(l.inflightHeartbeats) && l.inflightHeartbeats[n].sequence <= sequence; n++ {
-		b := l.inflightHeartbeats[n]
-		l.lastAckedHeartbeat = b.sequence
-		m.flowControl.updatePrefetchDepth(m.now.Sub(b.sentAt), m.flowControl.endedLeaseCount-b.endedLeasesAtSend, m.config.Slots)
-		if b.sequence > 0 {
+		heartbeat := l.inflightHeartbeats[n]
+		l.lastAckedHeartbeat = heartbeat.sequence
+		m.flowControl.updatePrefetchDepth(m.now.Sub(heartbeat.sentAt), m.flowControl.endedLeaseCount-heartbeat.endedLeasesAtSend, m.config.Slots)
+		if heartbeat.sequence > 0 {
 			l.consecutiveFailures = 0
 		}
 	}

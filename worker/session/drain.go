@@ -2,6 +2,13 @@ package session
 
 import "time"
 
+// A drain is the worker's graceful shutdown. It proceeds in these steps:
+//
+//  1. startDrain returns the waiting leases to the coordinator, and announces the drain. The worker sends no more
+//     credit, and returns any lease that is still granted.
+//  2. The running leases may finish until the grace period ends. enforceDrainDeadline then kills them.
+//  3. hasDrained lets the worker exit once all outcomes are acknowledged and no grant can be in flight.
+
 // drainState is the state of a graceful shutdown.
 type drainState struct {
 	isActive         bool
@@ -29,15 +36,18 @@ func (m *Machine) startDrain(gracePeriod time.Duration) {
 		m.enforceDrainDeadline()
 		return
 	}
+
 	m.drain = drainState{isActive: true, deadline: deadline, streamDeadline: never}
 	if deadline == never {
 		m.drain.streamDeadline = m.now.Add(DefaultDrainGracePeriod)
 	}
+
 	unstarted := m.leases.waiting
 	m.leases.waiting = nil
 	for _, e := range unstarted {
-		m.reportOutcome(e, nil, 0)
+		m.reportOutcome(e, nil, 0) // without a result, the outcome returns the lease
 	}
+
 	m.pendingMessage.IsDraining = m.link.phase >= linkAttaching
 	if m.link.phase == linkAttached {
 		m.scheduleDrainHeartbeat()
@@ -52,15 +62,18 @@ func (m *Machine) scheduleDrainHeartbeat() {
 	m.drain.barrierHeartbeat = m.link.lastSentHeartbeat + 1
 }
 
+// enforceDrainDeadline kills the running leases at the end of the grace period. In a drain without a deadline, it
+// kills only the leases of streams, at streamDeadline.
 func (m *Machine) enforceDrainDeadline() {
 	if !m.drain.isActive || m.drain.hasKilledLeases || m.now < m.nextDrainDeadline() {
 		return
 	}
+
 	m.drain.hasKilledLeases = m.now >= m.drain.deadline
 	m.drain.streamDeadline = never
 	for _, e := range m.leases.inGrantOrder() {
 		if e.phase == leaseRunning && (m.drain.hasKilledLeases || e.lease.IsStream) {
-			m.killLease(e, true)
+			m.killLease(e, killedByDrainTimeout)
 		}
 	}
 }
@@ -70,12 +83,21 @@ func (m *Machine) enforceDrainDeadline() {
 // time is PostDrainTimeout past the drain's deadline.
 func (m *Machine) hasDrained() bool {
 	d := &m.drain
+	if !d.isActive {
+		return false
+	}
+	if m.now >= d.deadline.Add(PostDrainTimeout) {
+		return true
+	}
+
 	l := &m.link
-	isDrainAcknowledged := l.phase < linkAttaching || l.phase == linkAttached && l.lastAckedHeartbeat >= d.barrierHeartbeat
+	hasNoCoordinator := l.phase < linkAttaching
+	isDrainAcknowledged := l.phase == linkAttached && l.lastAckedHeartbeat >= d.barrierHeartbeat
 	holdsNothing := len(m.leases.byFence) == 0 && !m.hasLocalOutputs
-	return d.isActive && (holdsNothing && isDrainAcknowledged || m.now >= d.deadline.Add(PostDrainTimeout))
+	return holdsNothing && (hasNoCoordinator || isDrainAcknowledged)
 }
 
+// nextDrainDeadline returns the next time at which enforceDrainDeadline acts or hasDrained stops waiting.
 func (m *Machine) nextDrainDeadline() Time {
 	switch {
 	case !m.drain.isActive:

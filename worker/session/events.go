@@ -5,7 +5,7 @@ import "time"
 // Event is an input of Step. It is one of the types below, passed by value.
 type Event interface{ isEvent() }
 
-// LinkOpened reports that the link requested by Connect is open. Nothing has been sent on it yet.
+// LinkOpened reports that the link requested by OpenLink is open. Nothing has been sent on it yet.
 type LinkOpened struct{ Session Number }
 
 // LinkBroken reports that a link failed to open, or broke.
@@ -22,14 +22,15 @@ const (
 	BreakTransient BreakReason = iota
 	// BreakRedirected is a redirect to the leader. The worker reconnects at once.
 	BreakRedirected
-	// BreakRefusedTemporarily is a refusal that may be temporary. For example, another worker with the same name may exit.
+	// BreakRefusedTemporarily is a refusal that may be temporary. For example, another worker with the same name may
+	// exit.
 	BreakRefusedTemporarily
 	// BreakRefusedPermanently is a permanent refusal.
 	BreakRefusedPermanently
 )
 
-// LeaderElected reports that a leader was elected for a term. If the worker's last session had an earlier term, the worker
-// reconnects at once.
+// LeaderElected reports that a leader was elected for a term. If the worker's last session had an earlier term, the
+// worker reconnects at once.
 //
 // The leader must have the same log as the last session, because the terms of different logs are not comparable.
 type LeaderElected struct{ Term uint64 }
@@ -44,12 +45,14 @@ type ResponseReceived struct {
 // caller of Step sends this event before each Ticked.
 type BytesReceived struct {
 	Session Number
-	// SessionLastByteAt is the time of the last arrival on the session's own connection. AnyConnLastByteAt is the time of the last arrival on
-	// any of the worker's connections.
-	SessionLastByteAt, AnyConnLastByteAt Time
+	// SessionLastByteAt is the time of the last arrival on the session's own connection.
+	SessionLastByteAt Time
+	// AnyConnLastByteAt is the time of the last arrival on any of the worker's connections.
+	AnyConnLastByteAt Time
 }
 
-// LeaseFinished reports that a started lease has ended or was killed. Each Start is followed by exactly one Finished.
+// LeaseFinished reports that a started lease has ended or was killed. Each StartLease is followed by exactly one
+// LeaseFinished.
 type LeaseFinished struct {
 	Fence Fence
 	// Result is the report for the coordinator; never nil. For a killed lease it reports the kill,
@@ -69,8 +72,8 @@ type DrainRequested struct {
 // ProgressMade reports progress that the coordinator should learn before the next heartbeat is due.
 type ProgressMade struct{}
 
-// LocalOutputsChanged reports whether the worker keeps outputs for other workers. While it does, the worker doesn't count as
-// idle, and a drain doesn't finish.
+// LocalOutputsChanged reports whether the worker keeps outputs for other workers. While it does, the worker doesn't
+// count as idle, and a drain doesn't finish.
 type LocalOutputsChanged struct{ HasLocalOutputs bool }
 
 // Ticked reports that time has passed. It is the first event, and the answer to each ScheduleWake.
@@ -87,12 +90,12 @@ func (ProgressMade) isEvent()        {}
 func (LocalOutputsChanged) isEvent() {}
 func (Ticked) isEvent()              {}
 
-// Order is an order for the shell, the code that calls Step. It is one of the types below, passed by value. The
-// shell executes effects in order.
+// Order is an action for the shell, which is the code that calls Step. It is one of the types below, passed by value.
+// The shell executes the orders in the sequence in which Step returns them.
 type Order interface{ isOrder() }
 
 // OpenLink opens a new link. It closes any earlier link, and drops that link's unsent and unread
-// messages. The shell answers with Opened or Broken for the same number.
+// messages. The shell responds with LinkOpened or LinkBroken for the same number.
 type OpenLink struct{ Session Number }
 
 // SendMessage sends a message. The shell should merge messages that queue up during a write.
@@ -101,7 +104,7 @@ type SendMessage struct {
 	Message Message
 }
 
-// SendHeartbeat sends a heartbeat. It must not queue behind any Send.
+// SendHeartbeat sends a heartbeat. It must not queue behind any SendMessage.
 type SendHeartbeat struct {
 	Session  Number
 	Sequence uint64
@@ -109,15 +112,15 @@ type SendHeartbeat struct {
 	IncludeProgress bool
 }
 
-// StartLease runs a lease. The shell answers with Finished.
+// StartLease runs a lease. The shell responds with LeaseFinished.
 type StartLease struct{ Lease Lease }
 
-// KillLease ends a running lease and all its processes. The shell answers with the usual Finished. If
-// that Finished is already in flight, Kill does nothing.
+// KillLease ends a running lease and all its processes. The shell responds with the usual LeaseFinished. If
+// that event is already in flight, KillLease does nothing.
 type KillLease struct {
 	Fence Fence
 	// IsDrainTimeout means that the lease is killed because the drain's grace period is over, so it goes back to the
-	// coordinator. If Leaving is false, the coordinator has revoked the lease.
+	// coordinator. If it is false, the coordinator has revoked the lease.
 	IsDrainTimeout bool
 }
 

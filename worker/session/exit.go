@@ -2,8 +2,8 @@ package session
 
 import "time"
 
-// A worker leaves by itself when it is idle, or when Config.ExitDeadline is near. In both cases it begins a drain. So if
-// a grant is already in flight, the worker gives the lease back without starting it.
+// A worker exits on its own when it has been idle for Config.IdleTimeout, or when Config.ExitDeadline is near. In both
+// cases it begins a drain, so that a lease whose grant is already in flight is returned rather than lost.
 
 const (
 	// FinalDrainLeadTime is how long before Config.ExitDeadline the worker drains.
@@ -11,8 +11,8 @@ const (
 	// finalKillLeadTime is how long before Config.ExitDeadline the running leases are killed.
 	finalKillLeadTime = PostDrainTimeout + time.Second
 
-	// unackedIdleExitFactor is the factor by which Config.IdleTimeout grows while the worker has unacknowledged outcomes
-	// and no coordinator.
+	// unackedIdleExitFactor is the factor by which Config.IdleTimeout grows while the worker has unacknowledged
+	// outcomes and no coordinator.
 	unackedIdleExitFactor = 5
 	// minDetachedRunTime is the minimum time for which a worker without a coordinator lets its leases run before it
 	// exits. A limit is needed because some leases never end without a coordinator, such as leases that wait for
@@ -32,25 +32,26 @@ const (
 	ExitTimeLimit       ExitReason = "its --until is near"
 )
 
-// resetIdleTimerIfBusy resets the idle timer if a lease is running.
 func (m *Machine) resetIdleTimerIfBusy() {
 	if m.leases.runningCount > 0 {
 		m.idleSince = m.now
 	}
 }
 
-// idleExitDeadline returns the time at which the worker will leave because of Config.IdleTimeout, and the reason. It assumes
-// that nothing changes until then.
+// idleExitDeadline returns the time at which the worker will leave because of Config.IdleTimeout, and the reason. It
+// assumes that nothing changes until then.
 func (m *Machine) idleExitDeadline() (Time, ExitReason) {
 	limit := m.config.IdleTimeout
 	holdsWork := len(m.leases.byFence) > 0 || m.hasLocalOutputs
+	// The min keeps the product from overflowing.
 	extendedLimit := unackedIdleExitFactor * min(limit, time.Duration(never)/unackedIdleExitFactor)
+
 	switch {
 	case limit == 0, m.drain.hasDeadline(), holdsWork && m.IsAttached():
 		return never, ExitRequested
 	case m.IsAttached():
 		return m.idleSince.Add(limit), ExitIdle
-	case m.link.leaseDuration == 0:
+	case !m.link.hasEverAttached():
 		return m.idleSince.Add(limit), ExitNeverAttached
 	case m.leases.runningCount > 0:
 		return m.link.lastByteAt.Add(max(extendedLimit, minDetachedRunTime)), ExitCoordinatorLost
@@ -60,9 +61,10 @@ func (m *Machine) idleExitDeadline() (Time, ExitReason) {
 	return m.idleSince.Add(limit), ExitCoordinatorLost
 }
 
+// drainIfIdle starts a drain with the shortest possible grace period once the idle deadline has passed.
 func (m *Machine) drainIfIdle() {
 	if at, reason := m.idleExitDeadline(); m.now >= at {
-		m.startDrain(time.Nanosecond)
+		m.startDrain(time.Nanosecond) // 0 would select the default
 		m.drain.leaveReason = reason
 	}
 }

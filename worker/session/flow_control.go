@@ -9,8 +9,8 @@ import "time"
 // matters.
 //
 // The depth is the number of leases to prefetch. Its target is the number of leases that end within two round
-// trips. While slots run out of work, the depth can double with each measurement. Otherwise it decays to one lease
-// per slot.
+// trips. While slots run out of work, the depth can double with each measurement. Otherwise it decays by an eighth
+// with each measurement, down to one lease per slot.
 //
 // The worker uses heartbeats to measure the round trip, and the number of leases that end during it. The
 // coordinator answers heartbeats at once, on the same path as grants. Acknowledgements would not work for this,
@@ -18,8 +18,8 @@ import "time"
 type flowControl struct {
 	unspentCredit   int           // leases that the coordinator may still grant
 	prefetchDepth   int           // leases to prefetch; 0 before the first measurement
-	roundTripTime   time.Duration // the round-trip time
-	endedLeaseCount uint64        // the number of leases that have ended
+	roundTripTime   time.Duration // smoothed; 0 before the first measurement
+	endedLeaseCount uint64        // since the worker started
 	// sawShortLease means that a lease has ended since the last heartbeat, and that it was short enough to prefetch.
 	sawShortLease bool
 	sawIdleSlot   bool // a slot was idle since the last measurement
@@ -37,16 +37,18 @@ func (f *flowControl) recordLeaseEnd(duration time.Duration) {
 	f.sawShortLease = f.sawShortLease || duration <= f.maxPrefetchDuration()
 }
 
-// updatePrefetchDepth updates the prefetch depth from one round trip and the number of leases that ended during it. It smooths
-// both the round-trip time and the depth. So one stall doesn't make the worker hoard leases, and one lull doesn't
-// reset the depth.
+// updatePrefetchDepth updates the prefetch depth from one round trip and the number of leases that ended during it. It
+// smooths both the round-trip time and the depth, so that a single stall doesn't make the worker hoard leases, and a
+// short idle period doesn't reset the depth.
 func (f *flowControl) updatePrefetchDepth(roundTrip time.Duration, leasesEnded uint64, slots int) {
 	roundTrip = max(roundTrip, time.Microsecond)
 	if f.roundTripTime > 0 {
 		roundTrip = min(roundTrip, 2*f.roundTripTime)
 	}
 	f.roundTripTime = roundTrip
-	wanted := f.prefetchDepth - (f.prefetchDepth+7)/8
+
+	decay := (f.prefetchDepth + 7) / 8 // an eighth, rounded up
+	wanted := f.prefetchDepth - decay
 	if f.sawIdleSlot {
 		wanted = max(wanted, 2*int(leasesEnded))
 	}
@@ -56,14 +58,17 @@ func (f *flowControl) updatePrefetchDepth(roundTrip time.Duration, leasesEnded u
 
 // topUpCredit sends enough credit to fill the slots and the prefetch depth.
 func (m *Machine) topUpCredit() {
-	if m.drain.isActive || m.link.phase != linkAttached && m.pendingMessage.Attach == nil || m.leases.isOutcomeBufferFull() {
+	canSend := m.link.phase == linkAttached || m.pendingMessage.Attach != nil
+	if !canSend || m.drain.isActive || m.leases.isOutcomeBufferFull() {
 		return
 	}
-	c := &m.flowControl
-	l := &m.leases
-	if n := m.config.Slots + c.prefetchDepth - len(l.waiting) - (l.runningCount - l.slotSharerCount) - c.unspentCredit; n > 0 {
-		m.pendingMessage.Credit = n
-		m.pendingMessage.MaxPrefetchDuration = c.maxPrefetchDuration()
-		c.unspentCredit += n
+
+	flow := &m.flowControl
+	wanted := m.config.Slots + flow.prefetchDepth
+	held := len(m.leases.waiting) + m.leases.runningCount - m.leases.slotSharerCount // slot sharers cost no credit
+	if credit := wanted - held - flow.unspentCredit; credit > 0 {
+		m.pendingMessage.Credit = credit
+		m.pendingMessage.MaxPrefetchDuration = flow.maxPrefetchDuration()
+		flow.unspentCredit += credit
 	}
 }

@@ -6,15 +6,21 @@ import (
 	"slices"
 )
 
+// A lease passes through three phases on the worker. It waits until enough slots are free, runs until the shell
+// reports LeaseFinished, and then remains as an outcome until the coordinator acknowledges it. A lease that is revoked
+// or drained before it starts is returned, which means that its outcome has no result.
+//
+// A slot sharer is a lease that runs in another lease's process. It needs neither a slot nor credit, so it never waits.
+
 // leaseTable holds the waiting leases, the running leases and the unacknowledged outcomes.
 type leaseTable struct {
 	byFence             map[Fence]*leaseEntry
 	waiting             []*leaseEntry // in grant order
 	runningCount        int
-	slotSharerCount     int   // how many of the running leases are slot sharers
-	slotsInUse          int   // slots in use
-	unackedOutcomeCount int   // the number of unacknowledged outcomes
-	unackedOutcomeBytes int64 // the size of these outcomes in bytes
+	slotSharerCount     int // how many of the running leases are slot sharers
+	slotsInUse          int
+	unackedOutcomeCount int
+	unackedOutcomeBytes int64 // the sum of the outcomes' memoryBytes
 }
 
 // leaseEntry is a lease that the worker holds, and later that lease's outcome.
@@ -22,19 +28,21 @@ type leaseEntry struct {
 	lease       Lease
 	phase       leasePhase
 	wasKilled   bool
-	startedAt   Time  // the start time
-	result      any   // Outcome.Result, in phase finished
+	startedAt   Time
+	result      any   // Outcome.Result, in phase leaseFinished
 	resultBytes int64 // Outcome.ResultBytes
 }
 
-func (e *leaseEntry) outcome() Outcome { return Outcome{e.lease, e.result, e.resultBytes} }
+func (e *leaseEntry) outcome() Outcome {
+	return Outcome{Lease: e.lease, Result: e.result, ResultBytes: e.resultBytes}
+}
 
 // leasePhase is the state of a lease on the worker.
 type leasePhase uint8
 
 const (
 	leaseWaiting  leasePhase = iota // it waits for a slot
-	leaseRunning                    // it runs; a killed lease stays in this phase until Finished
+	leaseRunning                    // it runs; a killed lease stays in this phase until LeaseFinished
 	leaseFinished                   // the outcome is unacknowledged
 )
 
@@ -43,7 +51,6 @@ const outcomeOverheadBytes = 256
 
 func (e *leaseEntry) memoryBytes() int64 { return e.resultBytes + outcomeOverheadBytes }
 
-// inGrantOrder returns all entries in grant order.
 func (l *leaseTable) inGrantOrder() []*leaseEntry {
 	return slices.SortedFunc(maps.Values(l.byFence), func(a, b *leaseEntry) int { return a.lease.Fence.compare(b.lease.Fence) })
 }
@@ -62,12 +69,14 @@ func (m *Machine) handleGrant(lease Lease) {
 	if m.leases.byFence[lease.Fence] != nil {
 		return // a duplicate grant
 	}
+
 	lease.Slots = min(max(lease.Slots, 1), m.config.Slots)
 	if lease.IsSlotSharer {
 		lease.Slots = 0
 	}
 	e := &leaseEntry{lease: lease}
 	m.leases.byFence[lease.Fence] = e
+
 	switch {
 	case m.drain.isActive:
 		m.returnUnstartedLease(e)
@@ -84,20 +93,26 @@ func (m *Machine) startLease(e *leaseEntry) {
 	e.startedAt = m.now
 	m.leases.runningCount++
 	m.leases.slotsInUse += e.lease.Slots
-	m.emitOrder(StartLease{e.lease})
+	m.emitOrder(StartLease{Lease: e.lease})
 }
 
 // startWaitingLeases fills free slots in grant order. A lease that needs more slots than are free blocks
 // the leases behind it.
 func (m *Machine) startWaitingLeases() {
 	l := &m.leases
-	for len(l.waiting) > 0 && l.slotsInUse+l.waiting[0].lease.Slots <= m.config.Slots && !l.isOutcomeBufferFull() {
+	for len(l.waiting) > 0 && !l.isOutcomeBufferFull() {
 		e := l.waiting[0]
+		if l.slotsInUse+e.lease.Slots > m.config.Slots {
+			break
+		}
 		l.waiting[0] = nil
 		l.waiting = l.waiting[1:]
 		m.startLease(e)
 	}
-	m.flowControl.sawIdleSlot = m.flowControl.sawIdleSlot || l.slotsInUse < m.config.Slots
+
+	if l.slotsInUse < m.config.Slots {
+		m.flowControl.sawIdleSlot = true
+	}
 }
 
 // handleLeaseFinished frees the slots of a lease that has ended, and reports its outcome.
@@ -106,6 +121,7 @@ func (m *Machine) handleLeaseFinished(event LeaseFinished) {
 	if e == nil || e.phase != leaseRunning {
 		panic(fmt.Sprintf("session: %+v finished, but is not running", event.Fence))
 	}
+
 	m.leases.runningCount--
 	m.leases.slotsInUse -= e.lease.Slots
 	if e.lease.IsSlotSharer {
@@ -141,11 +157,12 @@ func (m *Machine) handleOutcomeAck(ack OutcomeAck) {
 	if e == nil || e.phase != leaseFinished {
 		return
 	}
+
 	m.leases.unackedOutcomeCount--
 	m.leases.unackedOutcomeBytes -= e.memoryBytes()
 	delete(m.leases.byFence, ack.Fence)
 	if ack.WasRefused {
-		m.emitOrder(DiscardOutput{e.outcome()})
+		m.emitOrder(DiscardOutput{Outcome: e.outcome()})
 	}
 }
 
@@ -157,13 +174,22 @@ func (m *Machine) handleRevoke(r Revocation) {
 	case e.phase == leaseWaiting:
 		m.returnUnstartedLease(e)
 	case !r.OnlyIfQueued:
-		m.killLease(e, false)
+		m.killLease(e, killedByRevocation)
 	}
 }
 
-func (m *Machine) killLease(e *leaseEntry, isDrainTimeout bool) {
+// killCause is the reason why a running lease is killed.
+type killCause uint8
+
+const (
+	killedByRevocation killCause = iota
+	killedByDrainTimeout
+)
+
+// killLease orders the shell to kill a running lease, unless it has done so before.
+func (m *Machine) killLease(e *leaseEntry, cause killCause) {
 	if !e.wasKilled {
 		e.wasKilled = true
-		m.emitOrder(KillLease{e.lease.Fence, isDrainTimeout})
+		m.emitOrder(KillLease{Fence: e.lease.Fence, IsDrainTimeout: cause == killedByDrainTimeout})
 	}
 }

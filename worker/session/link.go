@@ -2,13 +2,22 @@ package session
 
 import "time"
 
+// A link is the connection that carries one session. It is established in three steps:
+//
+//  1. openLink orders the shell to connect, under a new session number.
+//  2. handleLinkOpened sends the attach, which lists the leases that the worker holds.
+//  3. handleAttached applies the coordinator's response, which says which of those leases may continue.
+//
+// If the link breaks, times out or falls silent, dropLink schedules the next try. Events from earlier links may still
+// arrive, and are recognized by their session number.
+
 // linkPhase is the state of a link. Later phases have higher numbers.
 type linkPhase uint8
 
 const (
 	linkDisconnected linkPhase = iota // waits for the backoff to end
-	linkConnecting                    // waits for Opened
-	linkAttaching                     // waits for the answer to the attach
+	linkConnecting                    // waits for LinkOpened
+	linkAttaching                     // waits for the response to the attach
 	linkAttached                      // may send outcomes
 )
 
@@ -17,43 +26,46 @@ type linkState struct {
 	phase               linkPhase
 	sessionNumber       Number
 	phaseDeadline       Time // the end of the backoff, or the deadline for attaching
-	consecutiveFailures int  // consecutive failed links
+	consecutiveFailures int  // the links dropped since a heartbeat was last acknowledged
 	followedRedirect    bool // the last link followed a redirect, without backoff
 	refusedSince        Time // the time of the first refusal since the worker was last attached; 0 if none
-	isRefusalFinal      bool // the refusal is final
+	isRefusalFinal      bool // the worker must stop retrying, and exit
 
 	term               uint64        // the term of the last attached session
-	leaseDuration      time.Duration // the lease duration; 0 until first attached
+	leaseDuration      time.Duration // 0 until first attached
 	lastByteAt         Time          // when bytes last arrived on this link
 	anyConnLastByteAt  Time          // when bytes last arrived on any connection to the coordinator
 	heartbeatInterval  time.Duration
 	nextHeartbeatAt    Time
 	lastSentHeartbeat  uint64              // the sequence number of the last heartbeat
-	lastAckedHeartbeat uint64              // the sequence number of the last answered heartbeat
-	inflightHeartbeats []inflightHeartbeat // the unanswered heartbeats, in order; the attach counts as the first
+	lastAckedHeartbeat uint64              // the sequence number of the last acknowledged heartbeat
+	inflightHeartbeats []inflightHeartbeat // oldest first; the attach counts as the first
 }
 
-// inflightHeartbeat is a heartbeat in flight.
+func (l *linkState) hasEverAttached() bool { return l.leaseDuration != 0 }
+
+// inflightHeartbeat is a heartbeat that the coordinator has yet to acknowledge.
 type inflightHeartbeat struct {
 	sequence          uint64
 	sentAt            Time
 	endedLeasesAtSend uint64 // the value of flowControl.endedLeaseCount when the heartbeat was sent
 }
 
-// silenceDeadline returns the time at which the worker drops the link if the coordinator stays silent. Data that arrives
-// on another connection postpones this time, because that data may be delaying the link's own messages. But the
-// link may be silent for at most three quarters of the lease duration, so that a new link can still renew the
-// leases.
+// silenceDeadline returns the time at which the worker drops the link if the coordinator stays silent. Data that
+// arrives on another connection postpones this time, because that data may be delaying the link's own messages. But the
+// link may be silent for at most three quarters of the lease duration, so that a new link can still renew the leases.
 func (l *linkState) silenceDeadline() Time {
 	limit := l.leaseDuration * 3 / 4
 	return min(l.anyConnLastByteAt.Add(maxMissedHeartbeats*l.heartbeatInterval), l.lastByteAt.Add(limit))
 }
 
-// recordBytesReceived records when bytes have arrived. The answer to an attach or a heartbeat may be queued behind these bytes.
+// recordBytesReceived postpones the link's timeouts, because the response to an attach or a heartbeat may be queued
+// behind the bytes that have arrived.
 func (l *linkState) recordBytesReceived(e BytesReceived) {
 	if e.Session != l.sessionNumber || l.phase < linkAttaching {
 		return
 	}
+
 	l.lastByteAt = max(l.lastByteAt, e.SessionLastByteAt)
 	l.anyConnLastByteAt = max(l.anyConnLastByteAt, e.SessionLastByteAt, e.AnyConnLastByteAt)
 	if l.phase == linkAttaching {
@@ -61,6 +73,7 @@ func (l *linkState) recordBytesReceived(e BytesReceived) {
 	}
 }
 
+// enforceLinkDeadlines drops a link that has timed out, and opens a new one when the backoff is over.
 func (m *Machine) enforceLinkDeadlines() {
 	l := &m.link
 	switch {
@@ -69,6 +82,7 @@ func (m *Machine) enforceLinkDeadlines() {
 	case (l.phase == linkConnecting || l.phase == linkAttaching) && m.now >= l.phaseDeadline:
 		m.dropLink()
 	}
+
 	if l.phase == linkDisconnected && m.now >= l.phaseDeadline {
 		m.openLink()
 	}
@@ -82,9 +96,12 @@ func (m *Machine) dropLink() {
 	l.inflightHeartbeats = l.inflightHeartbeats[:0]
 	m.flowControl.unspentCredit = 0
 	m.pendingMessage = Message{}
-	maxBackoff := min(maxReconnectBackoff, minReconnectBackoff<<min(l.consecutiveFailures, 16))
+
+	const maxDoublings = 16 // keeps the shift from overflowing
+	maxBackoff := min(maxReconnectBackoff, minReconnectBackoff<<min(l.consecutiveFailures, maxDoublings))
+	backoff := time.Duration(splitMix64(m.randomSeed) % uint64(maxBackoff+1))
 	l.consecutiveFailures++
-	l.phaseDeadline = m.now.Add(time.Duration(splitMix64(m.randomSeed) % uint64(maxBackoff+1)))
+	l.phaseDeadline = m.now.Add(backoff)
 }
 
 // splitMix64 spreads a seed over all bits (the finalizer of SplitMix64).
@@ -95,15 +112,17 @@ func splitMix64(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// handleLinkBroken drops the link. After a redirect, the worker reconnects at once. It doesn't do so twice in a row, because
-// two coordinators may redirect to each other. The worker gives up after a permanent refusal. It also gives up if
-// temporary refusals last for a lease duration, and at least RefusalRetryTimeout. By then, a dead worker with the same
-// name would have lost its leases.
+// handleLinkBroken drops the link, and decides when to try again.
+//
+// After a redirect, the worker reconnects at once, but not twice in a row, because two coordinators may redirect to
+// each other. It exits after a permanent refusal. It also exits if temporary refusals last for both a lease duration
+// and RefusalRetryTimeout, because by then a dead worker with the same name would have lost its leases.
 func (m *Machine) handleLinkBroken(e LinkBroken) {
 	l := &m.link
 	if e.Session != l.sessionNumber || l.phase == linkDisconnected {
 		return
 	}
+
 	m.dropLink()
 	l.followedRedirect = e.Reason == BreakRedirected && !l.followedRedirect
 	switch {
@@ -121,7 +140,8 @@ func (m *Machine) handleLinkBroken(e LinkBroken) {
 // handleLeaderElected disconnects from the coordinator if a later term has a leader. The deposed coordinator may be too
 // unresponsive to send a redirect.
 func (m *Machine) handleLeaderElected(term uint64) {
-	if l := &m.link; term > l.term && (l.phase == linkDisconnected || l.phase == linkAttached) {
+	isOpening := m.link.phase == linkConnecting || m.link.phase == linkAttaching
+	if term > m.link.term && !isOpening {
 		m.dropLink()
 		m.openLink()
 	}
@@ -132,7 +152,7 @@ func (m *Machine) openLink() {
 	l.phase = linkConnecting
 	l.sessionNumber++
 	l.phaseDeadline = m.now.Add(attachTimeout)
-	m.emitOrder(OpenLink{l.sessionNumber})
+	m.emitOrder(OpenLink{Session: l.sessionNumber})
 }
 
 // handleLinkOpened sends the attach message, which lists the leases that the worker holds.
@@ -141,16 +161,19 @@ func (m *Machine) handleLinkOpened(number Number) {
 	if number != l.sessionNumber || l.phase != linkConnecting {
 		return
 	}
+
 	l.phase = linkAttaching
-	l.inflightHeartbeats = append(l.inflightHeartbeats, inflightHeartbeat{0, m.now, m.flowControl.endedLeaseCount})
+	m.trackHeartbeat(attachSequence)
+
 	attach := &AttachRequest{Session: number, RemainingRunTime: m.remainingRunTime()}
 	for _, e := range m.leases.inGrantOrder() {
-		attach.Leases = append(attach.Leases, HeldLease{e.lease, e.phase != leaseWaiting})
+		attach.Leases = append(attach.Leases, HeldLease{Lease: e.lease, HasStarted: e.phase != leaseWaiting})
 	}
 	m.pendingMessage.Attach = attach
 	m.pendingMessage.IsDraining = m.drain.isActive
 }
 
+// handleResponse applies a message from the coordinator, provided that it belongs to the current session.
 func (m *Machine) handleResponse(e ResponseReceived) {
 	l := &m.link
 	response := &e.Response
@@ -163,6 +186,7 @@ func (m *Machine) handleResponse(e ResponseReceived) {
 	if l.phase != linkAttached {
 		return
 	}
+
 	l.lastByteAt = m.now
 	l.anyConnLastByteAt = m.now
 	for _, lease := range response.Grants {
@@ -180,14 +204,15 @@ func (m *Machine) handleResponse(e ResponseReceived) {
 	}
 }
 
-// handleAttached begins a session after the coordinator has answered the attach. The leases in AttachResponse.LeasesToKeep continue,
+// handleAttached begins a session after the coordinator has accepted the attach. The leases in LeasesToKeep continue,
 // and the others end. The worker sends all its outcomes, even for leases that are not kept, because the
 // coordinator may still accept them.
 func (m *Machine) handleAttached(attached *AttachResponse) {
 	l := &m.link
-	if l.leaseDuration == 0 {
+	if !l.hasEverAttached() {
 		m.idleSince = m.now
 	}
+
 	l.phase = linkAttached
 	l.term = attached.Term
 	l.refusedSince = 0
@@ -195,6 +220,7 @@ func (m *Machine) handleAttached(attached *AttachResponse) {
 	l.leaseDuration = attached.LeaseDuration
 	l.heartbeatInterval = max(min(attached.HeartbeatInterval, attached.LeaseDuration/3), time.Millisecond)
 	l.nextHeartbeatAt = m.now.Add(l.heartbeatInterval)
+
 	keep := make(map[Fence]bool, len(attached.LeasesToKeep))
 	for _, f := range attached.LeasesToKeep {
 		keep[f] = true
@@ -206,50 +232,73 @@ func (m *Machine) handleAttached(attached *AttachResponse) {
 			m.handleRevoke(Revocation{Fence: e.lease.Fence})
 		}
 	}
+
 	if m.drain.isActive {
 		m.scheduleDrainHeartbeat()
 	}
 }
 
-// progressHeartbeatDelay is the delay between a Progressed event and the heartbeat that reports the progress. The delay
-// limits the rate of such heartbeats.
+// attachSequence is the heartbeat sequence number under which an attach is tracked, so that its response provides
+// the first round-trip time. Real heartbeats are numbered from 1.
+const attachSequence = 0
+
+// progressHeartbeatDelay is the delay between a ProgressMade event and the heartbeat that reports the progress. The
+// delay limits the rate of such heartbeats.
 const progressHeartbeatDelay = 50 * time.Millisecond
 
-// maybeSendHeartbeat sends a heartbeat when one is due. While short leases run, it sends extra heartbeats to measure the round
-// trip.
+// maybeSendHeartbeat sends a heartbeat when one is due. While short leases run, it sends extra heartbeats to measure
+// the round trip.
 func (m *Machine) maybeSendHeartbeat() {
 	l := &m.link
-	c := &m.flowControl
-	isDue := m.now >= l.nextHeartbeatAt
-	if l.phase != linkAttached || !isDue && (!c.sawShortLease || len(l.inflightHeartbeats) > 0) {
+	if l.phase != linkAttached {
 		return
 	}
+	isDue := m.now >= l.nextHeartbeatAt
+	needsMeasurement := m.flowControl.sawShortLease && len(l.inflightHeartbeats) == 0
+	if !isDue && !needsMeasurement {
+		return
+	}
+
 	if isDue {
 		l.nextHeartbeatAt = m.now.Add(l.heartbeatInterval)
 	}
 	l.lastSentHeartbeat++
-	l.inflightHeartbeats = append(l.inflightHeartbeats, inflightHeartbeat{l.lastSentHeartbeat, m.now, c.endedLeaseCount})
-	c.sawShortLease = false
-	m.emitOrder(SendHeartbeat{l.sessionNumber, l.lastSentHeartbeat, isDue})
+	m.trackHeartbeat(l.lastSentHeartbeat)
+	m.flowControl.sawShortLease = false
+	m.emitOrder(SendHeartbeat{Session: l.sessionNumber, Sequence: l.lastSentHeartbeat, IncludeProgress: isDue})
 }
 
-// handleHeartbeatAck handles the answer to all heartbeats up to a sequence number, and measures their round trips.
+// trackHeartbeat records that a heartbeat is being sent now.
+func (m *Machine) trackHeartbeat(sequence uint64) {
+	heartbeat := inflightHeartbeat{sequence: sequence, sentAt: m.now, endedLeasesAtSend: m.flowControl.endedLeaseCount}
+	m.link.inflightHeartbeats = append(m.link.inflightHeartbeats, heartbeat)
+}
+
+// handleHeartbeatAck handles the acknowledgement of all heartbeats up to a sequence number, and measures their round
+// trips.
 func (m *Machine) handleHeartbeatAck(sequence uint64) {
 	l := &m.link
-	n := 0
-	for ; n < len(l.inflightHeartbeats) && l.inflightHeartbeats[n].sequence <= sequence; n++ {
-		heartbeat := l.inflightHeartbeats[n]
+	acked := 0
+	for _, heartbeat := range l.inflightHeartbeats {
+		if heartbeat.sequence > sequence {
+			break
+		}
+		acked++
 		l.lastAckedHeartbeat = heartbeat.sequence
-		m.flowControl.updatePrefetchDepth(m.now.Sub(heartbeat.sentAt), m.flowControl.endedLeaseCount-heartbeat.endedLeasesAtSend, m.config.Slots)
-		if heartbeat.sequence > 0 {
+
+		leasesEnded := m.flowControl.endedLeaseCount - heartbeat.endedLeasesAtSend
+		m.flowControl.updatePrefetchDepth(m.now.Sub(heartbeat.sentAt), leasesEnded, m.config.Slots)
+		// An attach alone doesn't reset the backoff, because a link may break right after every attach.
+		if heartbeat.sequence != attachSequence {
 			l.consecutiveFailures = 0
 		}
 	}
-	l.inflightHeartbeats = append(l.inflightHeartbeats[:0], l.inflightHeartbeats[n:]...)
+	l.inflightHeartbeats = append(l.inflightHeartbeats[:0], l.inflightHeartbeats[acked:]...)
 }
 
-// nextLinkDeadline returns the next time at which enforceLinkDeadlines or beat has work to do. One of these methods must act at
-// that time. Otherwise the deadline would never move, and the machine would be woken in a busy loop.
+// nextLinkDeadline returns the next time at which enforceLinkDeadlines or maybeSendHeartbeat has work to do. One of
+// these methods must act at that time. Otherwise the deadline would never move, and the machine would be woken in a
+// busy loop.
 func (m *Machine) nextLinkDeadline() Time {
 	if l := &m.link; l.phase == linkAttached {
 		return min(l.silenceDeadline(), l.nextHeartbeatAt)

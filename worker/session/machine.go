@@ -1,6 +1,6 @@
 package session
 
-// Machine is the worker's side of its sessions. It is owned by one goroutine.
+// Machine is the worker's side of its sessions. It is not safe for concurrent use.
 type Machine struct {
 	config     Config
 	now        Time
@@ -31,14 +31,15 @@ func New(config Config) *Machine {
 	if config.DrainGracePeriod == 0 {
 		config.DrainGracePeriod = DefaultDrainGracePeriod
 	}
+
 	m := &Machine{config: config, leases: leaseTable{byFence: map[Fence]*leaseEntry{}}}
 	m.link.sessionNumber = config.SessionNumberBase
 	return m
 }
 
-// Step handles an event at the given time, and returns the effects. The seed supplies all randomness. Time never
-// runs backwards: if the time is earlier than in a previous call, Step uses the later time. The caller may keep
-// the effects; later steps don't modify them.
+// Step handles an event at the given time, and returns the resulting orders. The seed supplies all randomness. Time
+// never runs backwards: if the time is earlier than in a previous call, Step uses the later time. The caller may keep
+// the orders; later steps don't modify them.
 func (m *Machine) Step(at Time, seed uint64, e Event) []Order {
 	if m.hasExited {
 		return nil
@@ -47,7 +48,8 @@ func (m *Machine) Step(at Time, seed uint64, e Event) []Order {
 	m.randomSeed = seed
 	m.pendingMessage = Message{}
 	m.pendingOrders = nil
-	// Apply Heard before checking for expiry, because it reports bytes that arrived earlier.
+
+	// Apply BytesReceived before checking for expiry, because it reports bytes that arrived earlier.
 	if e, ok := e.(BytesReceived); ok {
 		m.link.recordBytesReceived(e)
 	}
@@ -56,19 +58,23 @@ func (m *Machine) Step(at Time, seed uint64, e Event) []Order {
 	m.drainIfExitIsNear()
 	m.enforceDrainDeadline()
 	m.resetIdleTimerIfBusy()
+
 	m.handleEvent(e)
+
+	// Act on the new state. Whatever the step has to tell the coordinator is sent as one message.
 	m.startWaitingLeases()
 	m.drainIfIdle()
 	m.topUpCredit()
 	m.flushPendingMessage()
 	m.maybeSendHeartbeat()
+
 	switch {
 	case m.link.isRefusalFinal:
 		m.hasExited = true
 		m.emitOrder(ExitAfterRefusal{})
 	case m.hasDrained():
 		m.hasExited = true
-		m.emitOrder(ExitAfterDrain{m.drain.leaveReason})
+		m.emitOrder(ExitAfterDrain{Reason: m.drain.leaveReason})
 	default:
 		m.scheduleWake()
 	}
@@ -95,12 +101,12 @@ func (m *Machine) handleEvent(e Event) {
 		m.hasLocalOutputs = e.HasLocalOutputs
 		m.idleSince = m.now
 	case Ticked:
-		// The timer has fired. If it fired early, announce will repeat the ScheduleWake.
+		// The timer has fired. If it fired early, scheduleWake will repeat the order.
 		m.isWakeScheduled = false
 	}
 }
 
-// SessionNumber is the number of the latest link.
+// SessionNumber returns the number of the latest session.
 func (m *Machine) SessionNumber() Number { return m.link.sessionNumber }
 
 // IsAttached reports whether a coordinator has answered the latest attach.
@@ -109,16 +115,16 @@ func (m *Machine) IsAttached() bool { return m.link.phase == linkAttached }
 // IsDraining reports whether the worker is about to leave.
 func (m *Machine) IsDraining() bool { return m.drain.isActive }
 
-// RunningLeaseCount is how many leases run.
+// RunningLeaseCount returns the number of running leases.
 func (m *Machine) RunningLeaseCount() int { return m.leases.runningCount }
 
-// WaitingLeaseCount is how many leases wait for a slot.
+// WaitingLeaseCount returns the number of leases that wait for a slot.
 func (m *Machine) WaitingLeaseCount() int { return len(m.leases.waiting) }
 
-// UnackedOutcomeCount is how many outcomes wait for an acknowledgement.
+// UnackedOutcomeCount returns the number of outcomes that wait for an acknowledgement.
 func (m *Machine) UnackedOutcomeCount() int { return m.leases.unackedOutcomeCount }
 
-// UnspentCredit is how many leases the coordinator may still grant.
+// UnspentCredit returns how many leases the coordinator may still grant.
 func (m *Machine) UnspentCredit() int { return m.flowControl.unspentCredit }
 
 func (m *Machine) emitOrder(order Order) {
@@ -128,25 +134,26 @@ func (m *Machine) emitOrder(order Order) {
 	m.pendingOrders = append(m.pendingOrders, order)
 }
 
-// initialOrderCapacity is the initial capacity of a step's list of effects. It is enough for most steps.
+// initialOrderCapacity is enough for the orders of most steps.
 const initialOrderCapacity = 3
 
 // flushPendingMessage sends this step's message, unless it is empty.
 func (m *Machine) flushPendingMessage() {
-	if next := &m.pendingMessage; next.Attach != nil || next.Credit > 0 || len(next.Outcomes) > 0 || next.IsDraining {
-		m.emitOrder(SendMessage{m.link.sessionNumber, *next})
+	if !m.pendingMessage.isEmpty() {
+		m.emitOrder(SendMessage{Session: m.link.sessionNumber, Message: m.pendingMessage})
 	}
 }
 
 // scheduleWake emits a ScheduleWake if the next deadline has changed.
 func (m *Machine) scheduleWake() {
 	next := min(m.nextLinkDeadline(), m.nextDrainDeadline(), m.nextExitDeadline())
-	if next == never || m.isWakeScheduled && next == m.scheduledWakeAt {
+	isAlreadyScheduled := m.isWakeScheduled && next == m.scheduledWakeAt
+	if next == never || isAlreadyScheduled {
 		return
 	}
 	m.scheduledWakeAt = next
 	m.isWakeScheduled = true
-	m.emitOrder(ScheduleWake{next})
+	m.emitOrder(ScheduleWake{At: next})
 }
 
 // never means no deadline.

@@ -15,7 +15,7 @@ type machineModel struct {
 	machine       *Machine
 	slots         int
 	now           Time
-	sessionNumber Number // the session number of the last Connect
+	sessionNumber Number // the session number of the last OpenLink
 	isLinkOpen    bool
 	isAttached    bool
 	grantCount    uint64
@@ -50,7 +50,7 @@ func (w *machineModel) step(e Event) {
 	w.checkInvariants()
 }
 
-// applyOrder applies an effect to the model, and checks that the effect was expected.
+// applyOrder applies an order to the model, and checks that the order was expected.
 func (w *machineModel) applyOrder(e Order) {
 	switch e := e.(type) {
 	case OpenLink:

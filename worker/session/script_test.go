@@ -106,7 +106,7 @@ func parseEvent(t *testing.T, m *Machine, words []string) Event {
 	return nil
 }
 
-// breakReasonWords holds the word that scripts use for each value of Break.
+// breakReasonWords holds the word that scripts use for each value of BreakReason.
 var breakReasonWords = []string{BreakTransient: "broken", BreakRedirected: "elsewhere", BreakRefusedTemporarily: "refused", BreakRefusedPermanently: "refused-permanently"}
 
 // parseResponse parses a message from the coordinator, given as words of the form name=value.
@@ -151,7 +151,7 @@ func formatFence(f Fence) string {
 	return fmt.Sprintf("%d@%d", f.LeaseNumber, f.Term)
 }
 
-// formatOrder formats an effect as it appears in scripts.
+// formatOrder formats an order as it appears in scripts.
 func formatOrder(e Order) string {
 	switch e := e.(type) {
 	case OpenLink:

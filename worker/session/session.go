@@ -1,6 +1,6 @@
 // Package session is the worker's side of leases, as a pure state machine. It decides when leases
 // start, how many more to request, and when to report, reconnect and leave. Time and randomness are
-// arguments of Step, and I/O is returned as effects. The shell, which calls Step, runs the batches and
+// arguments of Step, and I/O is returned as orders. The shell, which calls Step, runs the batches and
 // handles their timeouts and the wire format. Batches pass through the machine as opaque payloads.
 //
 // All leases of a session are renewed together. The coordinator counts as alive while its bytes arrive.
@@ -19,24 +19,25 @@ import (
 
 // Limits and times.
 const (
-	// MaxSlots is the most batches that a worker can run at once.
+	// MaxSlots is the maximum number of batches that a worker can run at once.
 	MaxSlots = 4096
 	// DefaultDrainGracePeriod is the default grace period of a drain.
 	DefaultDrainGracePeriod = 30 * time.Second
 	// PostDrainTimeout is how long the worker still waits after a drain's deadline. In this time, killed leases can end
 	// and outcomes can be acknowledged.
 	PostDrainTimeout = 2 * time.Second
-	// RefusalRetryTimeout is how long a worker keeps retrying after a temporary refusal. If the lease duration is longer,
-	// the worker retries for that long instead.
+	// RefusalRetryTimeout is how long a worker keeps retrying after a temporary refusal. If the lease duration is
+	// longer, the worker retries for that long instead.
 	RefusalRetryTimeout = 15 * time.Second
 
-	// maxPrefetchDepth is the most leases that are prefetched.
+	// maxPrefetchDepth is the maximum number of prefetched leases.
 	maxPrefetchDepth = 4096
-	// maxUnackedOutcomeBytes limits the total size of unacknowledged outcomes, in bytes. At this size, no more leases start.
+	// maxUnackedOutcomeBytes limits the total size of unacknowledged outcomes, in bytes. At this size, no more leases
+	// start.
 	maxUnackedOutcomeBytes = 64 << 20
 	// minReconnectBackoff and maxReconnectBackoff are the initial and the maximum reconnect backoff.
 	minReconnectBackoff, maxReconnectBackoff = 100 * time.Millisecond, time.Second
-	// attachTimeout is how long a link may take from Connect to Attached.
+	// attachTimeout is how long a link may take from OpenLink to the response to its attach.
 	attachTimeout = 5 * time.Second
 	// maxMissedHeartbeats is how many heartbeat intervals the coordinator may be silent before the worker drops the
 	// link.
@@ -45,8 +46,8 @@ const (
 
 // Config configures a Machine.
 type Config struct {
-	// SessionNumberBase is the first session's number minus one. It must exceed the numbers of all earlier sessions. The
-	// start time in nanoseconds is a suitable value.
+	// SessionNumberBase is the first session's number minus one. It must exceed the numbers of all earlier sessions.
+	// The start time in nanoseconds is a suitable value.
 	SessionNumberBase Number
 	// Slots is how many batches run at once, 1 to MaxSlots.
 	Slots int

@@ -8,7 +8,7 @@ import (
 // Time is an instant on the worker's own monotonic clock, in nanoseconds.
 type Time int64
 
-// Add returns the time t+d.
+// Add returns the time t+d, or the latest possible time if the sum would overflow.
 func (t Time) Add(d time.Duration) Time {
 	if d > 0 && t > never-Time(d) {
 		return never
@@ -54,7 +54,7 @@ type Lease struct {
 // Outcome is the report of a lease that has ended.
 type Outcome struct {
 	Lease Lease
-	// Result is the report from the event Finished. Only the caller of Step reads it. It is nil for a lease that
+	// Result is the report from the event LeaseFinished. Only the caller of Step reads it. It is nil for a lease that
 	// was given back before it started.
 	Result any
 	// ResultBytes is the size of Result in memory.
@@ -83,8 +83,8 @@ type Message struct {
 	Attach *AttachRequest
 	// Credit is the number of additional leases that the coordinator may grant.
 	Credit int
-	// MaxPrefetchDuration limits prefetching: the coordinator may grant a lease in advance only if it expects the lease to take
-	// at most this long. With 0, no lease is prefetched. Ahead is set together with Credit.
+	// MaxPrefetchDuration limits prefetching: the coordinator may grant a lease in advance only if it expects the lease
+	// to take at most this long. With 0, no lease is prefetched. It is set together with Credit.
 	MaxPrefetchDuration time.Duration
 	// Outcomes are the outcomes not yet sent in this session.
 	Outcomes []Outcome
@@ -92,19 +92,23 @@ type Message struct {
 	IsDraining bool
 }
 
-// AttachResponse answers an attach.
+func (m *Message) isEmpty() bool {
+	return m.Attach == nil && m.Credit <= 0 && len(m.Outcomes) == 0 && !m.IsDraining
+}
+
+// AttachResponse is the coordinator's acceptance of an AttachRequest.
 type AttachResponse struct {
 	// Term is the leader's term.
 	Term uint64
-	// LeaseDuration is the lease duration.
+	// LeaseDuration is how long the coordinator keeps the leases of a worker from which it receives nothing.
 	LeaseDuration time.Duration
-	// HeartbeatInterval is the heartbeat interval.
+	// HeartbeatInterval is how often the worker should send a heartbeat, which renews all its leases.
 	HeartbeatInterval time.Duration
-	// LeasesToKeep lists the leases from the Attach message that may continue. All others must stop.
+	// LeasesToKeep lists the leases from the AttachRequest that may continue. All others must stop.
 	LeasesToKeep []Fence
 }
 
-// OutcomeAck answers an outcome.
+// OutcomeAck acknowledges an outcome, so that the worker can forget it.
 type OutcomeAck struct {
 	Fence Fence
 	// WasRefused means that the coordinator ignored the outcome.
@@ -127,7 +131,7 @@ type Response struct {
 	// AckedHeartbeat is the sequence number of the last heartbeat received; 0 for none.
 	AckedHeartbeat uint64
 	ShouldDrain    bool
-	// DrainGracePeriod, set with Drain, is the grace period for running leases; 0 means Config.DrainGracePeriod, and the largest
-	// duration means no deadline.
+	// DrainGracePeriod, set with ShouldDrain, is the grace period for running leases; 0 means Config.DrainGracePeriod,
+	// and the largest duration means no deadline.
 	DrainGracePeriod time.Duration
 }

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// TestConfig_ValidateReportsAllErrors checks that Check reports all errors together, so that an operator has to correct a
-// configuration only once.
+// TestConfig_ValidateReportsAllErrors checks that Validate reports all errors together, so that an operator has to
+// correct a configuration only once.
 func TestConfig_ValidateReportsAllErrors(t *testing.T) {
 	err := Config{Slots: 0, DrainGracePeriod: -1}.Validate()
 	for _, part := range []string{"slots", "drain"} {
@@ -20,8 +20,8 @@ func TestConfig_ValidateReportsAllErrors(t *testing.T) {
 	}
 }
 
-// TestMachine_PanicsIfUnknownLeaseFinishes checks that the machine panics if the shell reports the end of a lease that isn't
-// running.
+// TestMachine_PanicsIfUnknownLeaseFinishes checks that the machine panics if the shell reports the end of a lease that
+// isn't running.
 func TestMachine_PanicsIfUnknownLeaseFinishes(t *testing.T) {
 	defer func() {
 		if recover() == nil {

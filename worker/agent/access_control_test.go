@@ -106,7 +106,7 @@ func TestAccessControl_RefusesFilesOutsideDataRoots(t *testing.T) {
 	}
 }
 
-// When a IsSingleUser worker exits, its jobs end, and it removes their uncommitted output files. Any other worker
+// When a single-user worker exits, its jobs end, and it removes their uncommitted output files. Any other worker
 // leaves these files, because the jobs continue.
 func TestJobCleanup_SingleUserExitRemovesUncommittedFiles(t *testing.T) {
 	for _, singleUser := range []bool{true, false} {

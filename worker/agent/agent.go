@@ -31,24 +31,31 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// Agent is a worker. Its state changes only inside functions that are passed to the method post.
+// The agent has no goroutine of its own for the session machine. Instead, every goroutine that has an event for the
+// machine calls runLocked, and then executes the machine's orders itself. A lease takes this path:
+//
+//  1. The link's reader receives the grant, and steps the machine (handleResponse).
+//  2. When a slot is free, the machine orders the lease to start, and a slot's goroutine runs it (runAttempt).
+//  3. That goroutine reports the outcome to the machine, which orders a message for the link's writer (queueMessage).
+
+// Agent is a worker. Its state changes only inside functions that are passed to runLocked.
 type Agent struct {
 	config         Config
 	log            *slog.Logger
 	sessionMachine *session.Machine // nil before Run
 	startedAt      time.Time        // time 0 of the session machine
 
-	mu              sync.Mutex         // held by post
-	postedBeforeRun []func()           // the functions that were posted before Run
+	mu              sync.Mutex         // held by runLocked
+	postedBeforeRun []func()           // the functions that runLocked has deferred until Run
 	ctx             context.Context    // is cancelled when Run ends; nil before Run
 	cancelRun       context.CancelFunc // ends ctx
-	wakeTimer       *time.Timer
-	goroutines      sync.WaitGroup // the goroutines that close waits for
-	exitErr         error          // why the worker gave up; nil if it left after a drain
+	wakeTimer       *time.Timer        // carries out session.ScheduleWake
+	goroutines      sync.WaitGroup     // the goroutines that shutDown waits for
+	exitErr         error              // why the worker gave up; nil if it left after a drain
 
 	drainCtx     context.Context // ends when a drain begins
 	markDraining context.CancelFunc
-	// drainSignalCtx ends when Drain is called. Unlike draining, it doesn't end when the coordinator orders a drain.
+	// drainSignalCtx ends when Drain is called. Unlike drainCtx, it doesn't end when the coordinator orders a drain.
 	drainSignalCtx     context.Context
 	markDrainSignalled context.CancelFunc
 	// interrupted is Config.Interrupted or its default; nil before Run.
@@ -64,12 +71,12 @@ type Agent struct {
 	sandbox        *box.Box    // the sandbox for programs; nil if they run as the worker's user
 
 	processPool      *processPool
-	pythonEnvsByName map[string]python.Environment // by name
+	pythonEnvsByName map[string]python.Environment
 
 	link            *sessionLink         // nil before the first connection
 	attachedLogName []byte               // the log of the last attached session; nil before the first
 	lastDisconnect  disconnectInfo       // why the last session ended
-	jobsByNumber    map[uint64]*jobState // the jobs that the coordinator has sent, by job number
+	jobsByNumber    map[uint64]*jobState // the jobs that the coordinator has sent
 	attemptsByFence map[session.Fence]*activeAttempt
 	slotQueue       chan *activeAttempt // passes attempts to the goroutines that run them
 	pendingCleanups []*jobCleanup       // the unfinished cleanups of jobs that have ended or stopped
@@ -111,6 +118,7 @@ func New(config Config) (*Agent, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	folder, err := temp.Open(config.TempDir)
 	if err != nil {
 		return nil, err
@@ -119,12 +127,17 @@ func New(config Config) (*Agent, error) {
 		config.AttachPolicy = attachToAnyPolicy{}
 	}
 	a := &Agent{
-		config: config, log: config.Logger.With("worker", config.Name),
-		tempFolder: folder, store: config.Store, jobsByNumber: map[uint64]*jobState{},
-		attemptsByFence: map[session.Fence]*activeAttempt{}, slotQueue: make(chan *activeAttempt, config.Slots),
+		config:          config,
+		log:             config.Logger.With("worker", config.Name),
+		tempFolder:      folder,
+		store:           config.Store,
+		jobsByNumber:    map[uint64]*jobState{},
+		attemptsByFence: map[session.Fence]*activeAttempt{},
+		slotQueue:       make(chan *activeAttempt, config.Slots),
 	}
 	a.drainCtx, a.markDraining = context.WithCancel(context.Background())
 	a.drainSignalCtx, a.markDrainSignalled = context.WithCancel(context.Background())
+
 	if a.store == nil {
 		a.storeRouter = a.newStoreRouter()
 		a.store = a.storeRouter
@@ -161,12 +174,14 @@ func (a *Agent) Run(parent context.Context) error {
 		var watcher sync.WaitGroup
 		watcher.Go(func() { a.watchForStuckAttempts(stop) })
 		defer watcher.Wait()
-		// Stop the watcher only after a.close, which may wait for a stuck attempt.
+		// Stop the watcher only after shutDown, which may wait for a stuck attempt.
 		defer close(stop)
 	}
+
 	for range a.config.Slots {
 		go a.runSlotLoop()
 	}
+
 	a.mu.Lock()
 	a.startedAt = awake.Now()
 	a.sessionMachine = session.New(a.config.sessionConfig(a.startedAt))
@@ -180,8 +195,9 @@ func (a *Agent) Run(parent context.Context) error {
 		fn()
 	}
 	a.mu.Unlock()
+
 	<-a.ctx.Done()
-	a.mu.Lock() // taking the lock waits for a post that is still running
+	a.mu.Lock() // taking the lock waits for a call of runLocked that is still running
 	exitErr := a.exitErr
 	a.mu.Unlock()
 	return errors.Join(parent.Err(), exitErr, a.shutDown())
@@ -197,6 +213,7 @@ func (a *Agent) shutDown() error {
 	// End the processes of all jobs now, so that the waits below overlap.
 	a.processPool.EndIdleProcesses()
 	a.goroutines.Wait()
+
 	a.cleanUpAtExit()
 	a.shuffleServer.Close()
 	err := a.runner.Close()
@@ -204,9 +221,9 @@ func (a *Agent) shutDown() error {
 	return errors.Join(err, a.sqlEngine.Close(), a.storeRouter.Close(), a.tempFolder.Close())
 }
 
-// runLocked calls the function do under the agent's mutex, and then sends the messages that the function has queued.
-// Before Run, post saves the function for later. After the agent has closed, post drops it. The function runs on
-// the caller's goroutine, so that a slot can start its next lease without waking another goroutine.
+// runLocked calls fn under the agent's mutex, and then sends the messages that fn has queued. Before Run, it saves fn
+// for later, and after Run has ended, it drops fn. The function runs on the caller's goroutine, so that a slot can
+// start its next lease without waking another goroutine.
 func (a *Agent) runLocked(fn func()) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -218,12 +235,12 @@ func (a *Agent) runLocked(fn func()) {
 	}
 }
 
-// stepSession passes an event to the session machine, and carries out the effects that the machine returns.
+// stepSession passes an event to the session machine, and executes the resulting orders. The caller holds the mutex.
 func (a *Agent) stepSession(event session.Event) {
-	now := session.Time(awake.Since(a.startedAt))
-	for _, order := range a.sessionMachine.Step(now, rand.Uint64(), event) {
+	for _, order := range a.sessionMachine.Step(a.sessionTime(), rand.Uint64(), event) {
 		a.executeOrder(order)
 	}
+
 	if a.storeRouter != nil && !a.sessionMachine.IsAttached() {
 		a.storeRouter.dataLink.Detach()
 	}
@@ -231,6 +248,9 @@ func (a *Agent) stepSession(event session.Event) {
 		a.markDraining()
 	}
 }
+
+// sessionTime returns the current time on the session machine's clock.
+func (a *Agent) sessionTime() session.Time { return session.Time(awake.Since(a.startedAt)) }
 
 func (a *Agent) executeOrder(order session.Order) {
 	switch order := order.(type) {
@@ -253,9 +273,9 @@ func (a *Agent) executeOrder(order session.Order) {
 		a.exitErr = a.lastDisconnect.err
 		a.cancelRun()
 	case session.ScheduleWake:
-		a.wakeTimer.Reset(max(0, order.At.Sub(session.Time(awake.Since(a.startedAt)))))
+		a.wakeTimer.Reset(max(0, order.At.Sub(a.sessionTime())))
 	default:
-		panic(fmt.Sprintf("agent: unknown effect %T", order))
+		panic(fmt.Sprintf("agent: unknown order %T", order))
 	}
 }
 
@@ -267,7 +287,7 @@ var ErrNoCoordinator = errors.New("no coordinator accepted the worker")
 // for Run to return instead.
 func (a *Agent) recordExitReason(reason session.ExitReason) {
 	switch reason {
-	case session.ExitRequested:
+	case session.ExitRequested: // the request needs no explanation
 	case session.ExitNeverAttached:
 		last := "no answer"
 		if a.lastDisconnect.err != nil {

@@ -26,7 +26,7 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// fakeCoordinator is a fake coordinator that the test controls.
+// fakeCoordinator is a coordinator that the test controls.
 type fakeCoordinator struct {
 	workpb.UnimplementedWorkerServiceServer
 	store           *deletionReportingStore

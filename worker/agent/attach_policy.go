@@ -17,15 +17,15 @@ type AttachPolicy interface {
 	RecordRedirect(remote, leader string)
 }
 
-// attachToAnyPolicy is the Cluster of a worker that accepts any coordinator.
+// attachToAnyPolicy is the AttachPolicy of a worker that accepts any coordinator.
 type attachToAnyPolicy struct{}
 
 func (attachToAnyPolicy) RequiredLog(string) []byte     { return nil }
 func (attachToAnyPolicy) RecordAttach(string, []byte)   {}
 func (attachToAnyPolicy) RecordRedirect(string, string) {}
 
-// NotifyLeaderElected reports that a leader was elected for a term of a log. If the worker is connected to the leader of an
-// earlier term of the same log, it disconnects, because that leader may not have noticed that it was deposed.
+// NotifyLeaderElected reports that a leader was elected for a term of a log. If the worker is connected to the leader
+// of an earlier term of the same log, it disconnects, because that leader may not have noticed that it was deposed.
 func (a *Agent) NotifyLeaderElected(log []byte, term uint64) {
 	a.runLocked(func() {
 		if a.attachedLogName == nil || bytes.Equal(log, a.attachedLogName) {

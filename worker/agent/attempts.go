@@ -14,6 +14,9 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
+// An attempt is one execution of a lease's batch. This file executes the session machine's orders to start and kill
+// leases, and reports each attempt's outcome back to the machine. Package attempt does the actual work.
+
 // startAttempt passes a lease to a free slot. A slot sharer needs no slot, and runs in its own goroutine.
 func (a *Agent) startAttempt(lease session.Lease) {
 	active := lease.Payload.(*activeAttempt)
@@ -21,14 +24,17 @@ func (a *Agent) startAttempt(lease session.Lease) {
 	active.blockingCleanups = a.pendingCleanupsForJob(active.lease.GetRange().GetJob())
 	active.progress.OnUrgentProgress = func() { a.runLocked(func() { a.stepSession(session.ProgressMade{}) }) }
 	active.progress.Shutdown = processor.Shutdown{
-		Begun: a.drainSignalCtx.Done(), HandBack: func() { active.cancel(attempt.ErrDrained) }, Interrupted: a.interrupted,
+		Begun:       a.drainSignalCtx.Done(),
+		HandBack:    func() { active.cancel(attempt.ErrDrained) },
+		Interrupted: a.interrupted,
 	}
+
 	a.attemptsByFence[lease.Fence] = active
 	if lease.IsSlotSharer {
 		a.goroutines.Go(func() { a.runAttempt(active) })
 		return
 	}
-	a.goroutines.Add(1)
+	a.goroutines.Add(1) // runSlotLoop calls Done
 	a.slotQueue <- active
 }
 
@@ -58,9 +64,11 @@ func (a *Agent) runAttempt(active *activeAttempt) {
 	defer active.cancel(nil)
 	active.awaitCleanups(active.ctx)
 	a.processPool.EndStaleProcesses(active.ctx, active.job, time.Now())
+
 	ctx, stop := withLeaseTimeout(awake.WithHolds(active.ctx), active.lease)
 	defer stop()
 	ctx, endSpan := a.startLeaseSpan(ctx, active)
+
 	active.runnerCtx.Store(&ctx)
 	if !active.lease.GetSharesSlot() {
 		a.busySlotCount.Add(1)
@@ -70,12 +78,18 @@ func (a *Agent) runAttempt(active *activeAttempt) {
 	if !active.lease.GetSharesSlot() {
 		a.busySlotCount.Add(-1)
 	}
+
 	if a.config.AfterAttempt != nil {
 		a.config.AfterAttempt(outcome)
 	}
 	endSpan(outcome)
 	a.recordFailedOutcome(outcome)
-	finished := session.LeaseFinished{Fence: fenceFromProto(active.lease.GetFence()), Result: outcome, ResultBytes: int64(proto.Size(outcome))}
+
+	finished := session.LeaseFinished{
+		Fence:       fenceFromProto(active.lease.GetFence()),
+		Result:      outcome,
+		ResultBytes: int64(proto.Size(outcome)),
+	}
 	a.runLocked(func() {
 		delete(a.attemptsByFence, finished.Fence)
 		active.progress.RecordEarlyStop(outcome)
@@ -95,8 +109,8 @@ func withLeaseTimeout(ctx context.Context, lease *workpb.Lease) (context.Context
 // discardTimeout is the timeout for deleting an output.
 const discardTimeout = time.Minute
 
-// discardRefusedOutputs deletes the outputs of an outcome that the coordinator has refused. If this fails, the outputs are
-// deleted later, together with their job.
+// discardRefusedOutputs deletes the outputs of an outcome that the coordinator has refused. If this fails, the outputs
+// are deleted later, together with their job.
 func (a *Agent) discardRefusedOutputs(o session.Outcome) {
 	result, _ := o.Result.(*workpb.Outcome) // nil if the lease was given back before it started
 	for _, object := range []string{result.GetOutput().GetObject(), result.GetDeadLetters().GetObject()} {
@@ -104,7 +118,8 @@ func (a *Agent) discardRefusedOutputs(o session.Outcome) {
 			continue
 		}
 		a.goroutines.Go(func() {
-			ctx, cancel := context.WithTimeout(remote.WithLease(a.ctx, a.runner.LeaseProof(o.Lease.Payload.(*activeAttempt).lease)), discardTimeout)
+			proof := a.runner.LeaseProof(o.Lease.Payload.(*activeAttempt).lease)
+			ctx, cancel := context.WithTimeout(remote.WithLease(a.ctx, proof), discardTimeout)
 			defer cancel()
 			a.shuffleServer.DropOutputs(object)
 			if err := a.store.Delete(ctx, object); err != nil {

@@ -45,6 +45,7 @@ type Config struct {
 	// TempBytes limits the size of queries' temporary files, and of local copies of input files. Default:
 	// DefaultTempBytes.
 	TempBytes int64
+
 	// Labels are matched against the labels that jobs require.
 	Labels map[string]string
 	// Host is the name of the worker's machine.
@@ -56,6 +57,7 @@ type Config struct {
 	// Incarnation identifies the worker's process. It must be higher at every start. Default: the time at which
 	// New is called.
 	Incarnation uint64
+
 	// Supervisor restarts the worker's process after a crash; nil if there is none.
 	Supervisor *supervisor.Child
 	// Console is the standard input and output for streams; may be nil.
@@ -70,6 +72,7 @@ type Config struct {
 	Interrupted <-chan struct{}
 	// AfterAttempt is called before an attempt's outcome is reported; may be nil.
 	AfterAttempt func(*workpb.Outcome)
+
 	// DataRoots are the folders that jobs may use. Nil allows all paths, for the user's own jobs.
 	DataRoots *roots.Roots
 	// NetworkRules holds the addresses that jobs may connect to; nil allows all.
@@ -87,12 +90,14 @@ type Config struct {
 	Environment EnvironmentMode
 	// PythonEnvs maps the name of each Python environment that jobs may use to its folder or its interpreter.
 	PythonEnvs map[string]string
+
 	// DrainGracePeriod is the default grace period of a drain; 0 means session.DefaultDrainGracePeriod.
 	DrainGracePeriod time.Duration
 	// IdleTimeout is how long the worker may be without a batch before it exits; 0 means forever.
 	IdleTimeout time.Duration
 	// ExitDeadline is the time by which the worker must exit; the zero time means never.
 	ExitDeadline time.Time
+
 	// Functions are the Go functions in the binary; may be nil.
 	Functions *function.Registry
 	// NoSQL means that the worker never opens DuckDB, and offers no SQL, like a build without cgo.
@@ -101,6 +106,7 @@ type Config struct {
 	PrewarmSQL bool
 	// PlannerOverrides overrides how the planner divides queries into stages. It is nil except in tests.
 	PlannerOverrides *derive.Force
+
 	// IsResumable means that finished batches must survive a failure of this process. See planner.Deps.
 	IsResumable bool
 	// OwnStoreFolders hold this process's store. An incremental job leaves them out of its input.
@@ -110,11 +116,12 @@ type Config struct {
 	IsSingleUser bool
 	// SSHHostCount is the number of hosts of `run --ssh`. The hosts run the batches of the jobs that this worker plans.
 	SSHHostCount int
-	// KeepsUncommittedFiles reports whether a IsSingleUser worker should keep its uncommitted output files at exit, for a later
-	// process to use. If KeepsUncommittedFiles is nil, the worker removes the files.
+	// KeepsUncommittedFiles reports whether a single-user worker should keep its uncommitted output files at exit, for
+	// a later process to use. If KeepsUncommittedFiles is nil, the worker removes the files.
 	KeepsUncommittedFiles func() bool
 	// AcceptsEditedFiles accepts input files that have changed since the job was planned, where possible.
 	AcceptsEditedFiles bool
+
 	// Dial connects to the coordinator at an address, or to the last known leader if the address is empty. It
 	// doesn't wait for an answer.
 	Dial func(address string) (Conn, error)
@@ -125,7 +132,8 @@ type Config struct {
 	Store store.Store
 	// OpenStore opens a store by its address. If it is nil, store access goes through the coordinator.
 	OpenStore func(ctx context.Context, address string) (store.Store, error)
-	// AttachPolicy keeps the worker from attaching to another cluster. If it is nil, the worker accepts any coordinator.
+	// AttachPolicy keeps the worker from attaching to another cluster. If it is nil, the worker accepts any
+	// coordinator.
 	AttachPolicy AttachPolicy
 	// ShuffleNetwork says how the worker exchanges outputs with other workers.
 	ShuffleNetwork shuffle.NetworkConfig
@@ -133,11 +141,13 @@ type Config struct {
 	Logger *slog.Logger
 }
 
+const maxNameBytes = 63
+
 // Validate returns all errors in the worker's name and limits.
 func (c Config) Validate() error {
 	var errs []error
-	if c.Name == "" || len(c.Name) > 63 {
-		errs = append(errs, fmt.Errorf("a worker's name has 1 to 63 bytes, not %d", len(c.Name)))
+	if c.Name == "" || len(c.Name) > maxNameBytes {
+		errs = append(errs, fmt.Errorf("a worker's name has 1 to %d bytes, not %d", maxNameBytes, len(c.Name)))
 	}
 	if c.MemoryBytes <= 0 {
 		errs = append(errs, fmt.Errorf("a worker's memory is %d bytes; give more than 0", c.MemoryBytes))
@@ -151,9 +161,14 @@ func (c Config) Validate() error {
 
 // sessionConfig returns the configuration for the session machine. The parameter start is the machine's time 0.
 func (c Config) sessionConfig(start time.Time) session.Config {
-	s := session.Config{Slots: c.Slots, SessionNumberBase: session.Number(c.Incarnation), DrainGracePeriod: c.DrainGracePeriod, IdleTimeout: c.IdleTimeout}
+	s := session.Config{
+		Slots:             c.Slots,
+		SessionNumberBase: session.Number(c.Incarnation),
+		DrainGracePeriod:  c.DrainGracePeriod,
+		IdleTimeout:       c.IdleTimeout,
+	}
 	if !c.ExitDeadline.IsZero() {
-		s.ExitDeadline = session.Time(max(c.ExitDeadline.Sub(start), 1))
+		s.ExitDeadline = session.Time(max(c.ExitDeadline.Sub(start), 1)) // 0 would mean no deadline
 	}
 	return s
 }

@@ -9,7 +9,8 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// All conversions between protocol messages and the session machine's types are in this file.
+// This file converts between protocol messages and the session machine's types. The machine treats a lease's Payload
+// and an outcome's Result as opaque; here they are always an *activeAttempt and a *workpb.Outcome.
 
 func (a *Agent) responseFromProto(msg *workpb.SessionResponse) session.Response {
 	response := session.Response{
@@ -20,22 +21,31 @@ func (a *Agent) responseFromProto(msg *workpb.SessionResponse) session.Response 
 		Revocations: mapSlice(msg.GetRevokes(), func(revoke *workpb.Revoke) session.Revocation {
 			return session.Revocation{Fence: fenceFromProto(revoke.GetFence()), OnlyIfQueued: revoke.GetOnlyIfQueued()}
 		}),
-		AckedHeartbeat: msg.GetAckedHeartbeat(), ShouldDrain: msg.GetDrain(), DrainGracePeriod: msg.GetDrainTimeout().AsDuration(),
+		AckedHeartbeat:   msg.GetAckedHeartbeat(),
+		ShouldDrain:      msg.GetDrain(),
+		DrainGracePeriod: msg.GetDrainTimeout().AsDuration(),
 	}
 	if attached := msg.GetAttached(); attached != nil {
 		response.Attached = &session.AttachResponse{
-			Term: attached.GetTerm(), LeaseDuration: attached.GetLeaseDuration().AsDuration(), HeartbeatInterval: attached.GetHeartbeatInterval().AsDuration(),
-			LeasesToKeep: mapSlice(attached.GetLeasesToKeep(), fenceFromProto),
+			Term:              attached.GetTerm(),
+			LeaseDuration:     attached.GetLeaseDuration().AsDuration(),
+			HeartbeatInterval: attached.GetHeartbeatInterval().AsDuration(),
+			LeasesToKeep:      mapSlice(attached.GetLeasesToKeep(), fenceFromProto),
 		}
 	}
 	return response
 }
 
+// leaseFromProto converts a grant. Grants must be converted in order of arrival, because expandGrant records each one
+// for the next to refer to.
 func (a *Agent) leaseFromProto(lease *workpb.Lease) session.Lease {
 	job := a.jobsByNumber[lease.GetRange().GetJob()].expandGrant(lease)
 	return session.Lease{
-		Fence: fenceFromProto(lease.GetFence()), Slots: int(lease.GetSlots()), IsSlotSharer: lease.GetSharesSlot(),
-		IsStream: job.GetSpec().GetFollow() != nil, Payload: &activeAttempt{lease: lease, job: job},
+		Fence:        fenceFromProto(lease.GetFence()),
+		Slots:        int(lease.GetSlots()),
+		IsSlotSharer: lease.GetSharesSlot(),
+		IsStream:     job.GetSpec().GetFollow() != nil,
+		Payload:      &activeAttempt{lease: lease, job: job},
 	}
 }
 
@@ -66,14 +76,20 @@ func (a *Agent) queueMessage(m session.Message) {
 
 // queueHeartbeat queues a heartbeat, which replaces any unsent heartbeat.
 func (a *Agent) queueHeartbeat(order session.SendHeartbeat) {
-	heartbeat := &workpb.Heartbeat{Sequence: order.Sequence, UsedCores: a.resourceUsage.usedCores, UsedMemoryBytes: a.resourceUsage.memoryBytes, DiskFull: a.resourceUsage.isDiskFull}
-	heartbeat.RefusesCopies = a.refusesPartnerCopies()
+	heartbeat := &workpb.Heartbeat{
+		Sequence:        order.Sequence,
+		UsedCores:       a.resourceUsage.usedCores,
+		UsedMemoryBytes: a.resourceUsage.memoryBytes,
+		DiskFull:        a.resourceUsage.isDiskFull,
+		RefusesCopies:   a.refusesPartnerCopies(),
+	}
 	a.startUsageMeasurement()
 	if order.IncludeProgress {
 		for _, active := range a.attemptsByFence {
 			heartbeat.Progress = append(heartbeat.Progress, active.progress.Snapshot(active.lease.GetFence()))
 		}
 	}
+
 	a.link.addToUnsentRequest(func(request *workpb.SessionRequest) {
 		if !order.IncludeProgress {
 			// If this heartbeat replaces an unsent one, take over that heartbeat's progress.
@@ -89,28 +105,41 @@ func (a *Agent) attachToProto(attach *session.AttachRequest) *workpb.Attach {
 	if attach.RemainingRunTime > 0 {
 		timeLeft = durationpb.New(attach.RemainingRunTime)
 	}
+
 	return &workpb.Attach{
-		Worker: c.Name, Session: uint64(attach.Session), Incarnation: c.Incarnation, ProtocolVersion: protocol.Version, Version: c.Version,
-		Slots:       uint32(c.Slots),
-		Cores:       uint32(c.Cores),
-		Gpus:        uint32(len(c.GPUs)),
-		MemoryBytes: c.MemoryBytes,
-		Labels:      c.Labels,
-		Host:        c.Host,
-		Zone:        c.Zone,
-		Processors:  a.supportedProcessors(), DataRoots: c.DataRoots.All(), Jobs: a.knownJobNumbers(),
-		ReadsPrivateStore: a.privateStoreCheck.isReadable.Load(), TimeLeft: timeLeft, ExchangeAddress: a.shuffleServer.AdvertisedAddress(),
-		Leases: mapSlice(attach.Leases, func(held session.HeldLease) *workpb.HeldLease {
-			active := held.Lease.Payload.(*activeAttempt)
-			lease := active.lease
-			return &workpb.HeldLease{
-				Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), GpuMask: lease.GetGpuMask(),
-				Slots:        uint32(held.Lease.Slots),
-				HasStarted:   held.HasStarted,
-				SharesSlot:   held.Lease.IsSlotSharer,
-				ReturnedFrom: active.progress.ReturnedFromPosition(),
-			}
-		}),
+		Worker:            c.Name,
+		Session:           uint64(attach.Session),
+		Incarnation:       c.Incarnation,
+		ProtocolVersion:   protocol.Version,
+		Version:           c.Version,
+		Slots:             uint32(c.Slots),
+		Cores:             uint32(c.Cores),
+		Gpus:              uint32(len(c.GPUs)),
+		MemoryBytes:       c.MemoryBytes,
+		Labels:            c.Labels,
+		Host:              c.Host,
+		Zone:              c.Zone,
+		Processors:        a.supportedProcessors(),
+		DataRoots:         c.DataRoots.All(),
+		Jobs:              a.knownJobNumbers(),
+		ReadsPrivateStore: a.privateStoreCheck.isReadable.Load(),
+		TimeLeft:          timeLeft,
+		ExchangeAddress:   a.shuffleServer.AdvertisedAddress(),
+		Leases:            mapSlice(attach.Leases, heldLeaseToProto),
+	}
+}
+
+func heldLeaseToProto(held session.HeldLease) *workpb.HeldLease {
+	active := held.Lease.Payload.(*activeAttempt)
+	return &workpb.HeldLease{
+		Fence:        active.lease.GetFence(),
+		Kind:         active.lease.GetKind(),
+		Range:        active.lease.GetRange(),
+		GpuMask:      active.lease.GetGpuMask(),
+		Slots:        uint32(held.Lease.Slots),
+		HasStarted:   held.HasStarted,
+		SharesSlot:   held.Lease.IsSlotSharer,
+		ReturnedFrom: active.progress.ReturnedFromPosition(),
 	}
 }
 
@@ -120,6 +149,7 @@ func outcomeToProto(o session.Outcome) *workpb.Outcome {
 	if result, ok := o.Result.(*workpb.Outcome); ok {
 		return result
 	}
+	// The lease was returned before it started.
 	lease := o.Lease.Payload.(*activeAttempt).lease
 	return &workpb.Outcome{
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_RETURNED,

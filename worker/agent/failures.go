@@ -21,8 +21,8 @@ type failureLog struct {
 	diskFullLoggedAt time.Time // when a full disk was last logged
 }
 
-// recordFailedOutcome remembers a failed outcome, or the failed call at which a batch has stopped. If the worker's disk is full,
-// it logs that and marks the outcome.
+// recordFailedOutcome remembers the message of a failed outcome, or of the failed call at which a batch has stopped,
+// for logCoordinatorWarning. If the worker's own disk is full, it also sets outcome.DiskFull and logs a warning.
 func (a *Agent) recordFailedOutcome(outcome *workpb.Outcome) {
 	failure := outcome.GetFailure()
 	switch outcome.GetClass() {
@@ -34,15 +34,19 @@ func (a *Agent) recordFailedOutcome(outcome *workpb.Outcome) {
 	case pb.OutcomeClass_OUTCOME_CLASS_RETURNED, pb.OutcomeClass_OUTCOME_CLASS_CANCELLED:
 		return
 	}
+
 	if outcome.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL {
+		// The full disk is the worker's own, unless it belongs to the store or to the job's output.
 		outcome.DiskFull = !note.StoreFull.Caused(failure) && !note.OutputFull.Caused(failure)
 	} else {
 		outcome.DiskFull = outcome.DiskFull || temp.MentionsFull(failure.GetMessage()+failure.GetDetail()) || a.tempFolder.Full()
 	}
+
 	// Don't log the failure in `run`, which already prints it.
 	if a.config.IsSingleUser {
 		return
 	}
+
 	failures := &a.failureLog
 	failures.mu.Lock()
 	defer failures.mu.Unlock()
@@ -53,7 +57,7 @@ func (a *Agent) recordFailedOutcome(outcome *workpb.Outcome) {
 	}
 }
 
-// logCoordinatorWarning logs a warning from the coordinator, if there is one.
+// logCoordinatorWarning logs a warning from the coordinator, if there is one, together with the worker's last failure.
 func (a *Agent) logCoordinatorWarning(warning string) {
 	if warning == "" {
 		return

@@ -9,8 +9,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// jobState holds the data that the coordinator has sent about a job. Later grants refer to this data instead of
-// repeating it. The coordinator keeps the same record; see sentData there.
+// To keep grants small, the coordinator sends a job's context (its spec and the plan of one stage) only once per
+// session, and grants refer to it by its digest. A grant can likewise reuse the inputs of the job's previous grant.
+// This works because the coordinator keeps the same record (sentJobData), and both sides update it with every grant.
+
+// jobState holds the data that the coordinator has sent about a job.
 type jobState struct {
 	unusedContexts    []*workpb.JobContext          // the contexts that wait for their first grant, in order of arrival
 	contextByStage    map[uint32]*workpb.JobContext // the context of each stage's latest grant in this session
@@ -27,7 +30,8 @@ func (a *Agent) addJobContext(c *workpb.JobContext) {
 	state.unusedContexts = append(state.unusedContexts, c)
 }
 
-// getOrCreateJob returns a job's state, and creates it if necessary. The coordinator announces the end of every such job.
+// getOrCreateJob returns a job's state, and creates it if necessary. The coordinator announces the end of every such
+// job.
 func (a *Agent) getOrCreateJob(job uint64) *jobState {
 	state := a.jobsByNumber[job]
 	if state == nil {
@@ -55,6 +59,7 @@ func (j *jobState) expandGrant(grant *workpb.Lease) *workpb.JobContext {
 	if j == nil {
 		return nil
 	}
+
 	if grant.GetReusesInputs() {
 		grant.Inputs = j.lastGrantInputs
 		grant.TableOutputs = j.lastGrantTables
@@ -64,6 +69,7 @@ func (j *jobState) expandGrant(grant *workpb.Lease) *workpb.JobContext {
 	j.lastGrantInputs = grant.GetInputs()
 	j.lastGrantTables = grant.GetTableOutputs()
 	j.lastGrantOverflow = grant.GetOverflow()
+
 	found := j.takeContext(grant.GetContextDigest())
 	if found != nil {
 		j.contextByStage[grant.GetRange().GetStage()] = found
@@ -72,8 +78,8 @@ func (j *jobState) expandGrant(grant *workpb.Lease) *workpb.JobContext {
 	return found
 }
 
-// takeContext returns the context with a digest, or nil. Only if no stage has that context, it takes one that has
-// arrived, because the coordinator sends a context only then.
+// takeContext returns the context with the given digest, or nil. It prefers a context that a stage already uses to one
+// from unusedContexts, because the coordinator sends a context only if no stage has it.
 func (j *jobState) takeContext(digest string) *workpb.JobContext {
 	for _, c := range j.contextByStage {
 		if c.GetDigest() == digest {
@@ -111,7 +117,8 @@ func (a *Agent) endJob(job uint64) {
 	}
 }
 
-// queueJobCleanup queues a cleanup that ends a job's programs and removes its uploaded files. The job's output files stay.
+// queueJobCleanup queues a cleanup that ends a job's programs and removes its uploaded files. The job's output files
+// stay.
 func (a *Agent) queueJobCleanup(job uint64) *jobCleanup {
 	a.dropLocalOutputs(a.shuffleServer.StopAcceptingCopies(job))
 	c := &jobCleanup{job: job, done: make(chan struct{})}
@@ -172,7 +179,9 @@ func (a *Agent) flushJobLog(job uint64) {
 		wait()
 		a.runLocked(func() {
 			if a.sessionMachine.IsAttached() {
-				a.link.addToUnsentRequest(func(request *workpb.SessionRequest) { request.LogFlushedJobs = append(request.LogFlushedJobs, job) })
+				a.link.addToUnsentRequest(func(request *workpb.SessionRequest) {
+					request.LogFlushedJobs = append(request.LogFlushedJobs, job)
+				})
 			}
 		})
 	})
@@ -199,7 +208,7 @@ func (active *activeAttempt) awaitCleanups(ctx context.Context) {
 }
 
 // cleanUpAtExit runs the remaining cleanups, and waits for them. All attempts must have returned. The jobs of
-// a IsSingleUser worker end with the worker, so they are cleaned up too.
+// a single-user worker end with the worker, so they are cleaned up too.
 func (a *Agent) cleanUpAtExit() {
 	if a.config.IsSingleUser {
 		for _, job := range a.knownJobNumbers() {
@@ -210,6 +219,7 @@ func (a *Agent) cleanUpAtExit() {
 			}
 		}
 	}
+
 	for _, c := range a.pendingCleanups {
 		if !c.hasStarted {
 			a.startCleanup(c)

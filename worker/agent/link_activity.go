@@ -22,20 +22,20 @@ type ActivityTracker struct{ anyConnLastByteAt atomicTime }
 // atomicTime holds the time at which data last arrived or was acknowledged. It is nil until that first happens.
 type atomicTime = atomic.Pointer[time.Time]
 
-// NewClient is like grpc.NewClient, but records arrivals on the connection. Use it in Config.Dial.
-func (a *ActivityTracker) NewClient(target string, creds credentials.TransportCredentials, options ...grpc.DialOption) (_ Conn, err error) {
-	c := &trackedClient{anyConnLastByteAt: &a.anyConnLastByteAt}
-	c.ClientConn, err = grpc.NewClient(
-		target, append([]grpc.DialOption{grpc.WithTransportCredentials(trackedCredentials{creds, c})}, options...)...,
-	)
-	return c, err
+// NewClient is like grpc.NewClient, but records the activity on the connection. Use it in Config.Dial.
+func (t *ActivityTracker) NewClient(target string, creds credentials.TransportCredentials, options ...grpc.DialOption) (Conn, error) {
+	client := &trackedClient{anyConnLastByteAt: &t.anyConnLastByteAt}
+	tracking := grpc.WithTransportCredentials(trackedCredentials{TransportCredentials: creds, client: client})
+	conn, err := grpc.NewClient(target, append([]grpc.DialOption{tracking}, options...)...)
+	client.ClientConn = conn
+	return client, err
 }
 
-// trackedClient is the Conn that Arrivals.NewClient returns.
+// trackedClient is the Conn that ActivityTracker.NewClient returns.
 type trackedClient struct {
 	*grpc.ClientConn
-	lastByteAt        atomicTime
-	anyConnLastByteAt *atomicTime
+	lastByteAt        atomicTime  // on this connection
+	anyConnLastByteAt *atomicTime // shared by all of the tracker's connections
 }
 
 // trackedCredentials are transport credentials that observe a connection's raw bytes, below TLS.
@@ -48,14 +48,15 @@ func (c trackedCredentials) ClientHandshake(ctx context.Context, authority strin
 	return c.TransportCredentials.ClientHandshake(ctx, authority, &trackedConn{Conn: raw, client: c.client})
 }
 
-// minActivityBytes is how many bytes must cross a connection, in either direction, before a read counts as an arrival.
+// minActivityBytes is how many bytes must cross a connection, in either direction, before a read counts as activity.
 // Pings alone must not count, because gRPC answers them even if the coordinator is stuck.
 const minActivityBytes = 4 << 10
 
+// trackedConn records its activity in its client.
 type trackedConn struct {
 	net.Conn
 	client             *trackedClient
-	bytesSinceActivity atomic.Int64 // bytes since the last arrival
+	bytesSinceActivity atomic.Int64
 }
 
 func (c *trackedConn) Write(p []byte) (int, error) {
@@ -65,7 +66,11 @@ func (c *trackedConn) Write(p []byte) (int, error) {
 
 func (c *trackedConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
-	if n > 0 && c.bytesSinceActivity.Add(int64(n)) >= minActivityBytes {
+	if n <= 0 {
+		return n, err
+	}
+
+	if crossed := c.bytesSinceActivity.Add(int64(n)); crossed >= minActivityBytes {
 		c.bytesSinceActivity.Store(0)
 		now := awake.Now()
 		c.client.lastByteAt.Store(&now)
@@ -76,11 +81,15 @@ func (c *trackedConn) Read(p []byte) (int, error) {
 
 // tickSession tells the session machine when bytes last arrived from the coordinator, and then sends it a Ticked event.
 func (a *Agent) tickSession() {
-	at := func(last *atomicTime) session.Time {
+	toSessionTime := func(last *atomicTime) session.Time {
 		return session.Time(cmp.Or(last.Load(), &a.startedAt).Sub(a.startedAt))
 	}
 	if l := a.link; l != nil && l.client != nil {
-		a.stepSession(session.BytesReceived{Session: l.sessionNumber, SessionLastByteAt: at(&l.client.lastByteAt), AnyConnLastByteAt: at(l.client.anyConnLastByteAt)})
+		a.stepSession(session.BytesReceived{
+			Session:           l.sessionNumber,
+			SessionLastByteAt: toSessionTime(&l.client.lastByteAt),
+			AnyConnLastByteAt: toSessionTime(l.client.anyConnLastByteAt),
+		})
 	}
 	a.stepSession(session.Ticked{})
 }

@@ -20,8 +20,8 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// uploadFixture is a worker whose program writes a large output. The test controls the worker's clock, and decides the fate
-// of each try to upload that output.
+// uploadFixture is a worker whose program writes a large output. The test controls the worker's clock, and decides the
+// fate of each try to upload that output.
 type uploadFixture struct {
 	agent.Conn
 	coordinator  *fakeCoordinator

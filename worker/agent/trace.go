@@ -15,17 +15,18 @@ import (
 
 // Limits on the spans of one job.
 const (
-	// maxTracedSignificantBits determines which batches are traced: a batch's number may have at most this many significant
-	// bits. So the first 1,024 batches are traced, then every second batch up to 2,048, and so on. That is about
-	// 6,000 out of a million batches.
+	// maxTracedSignificantBits determines which batches are traced: a batch's number may have at most this many
+	// significant bits. So the first 1,024 batches are traced, then every second batch up to 2,048, and so on. That is
+	// about 6,000 out of a million batches.
 	maxTracedSignificantBits = 10
 	// maxTracedAttempts is how many attempts of one batch are traced.
 	maxTracedAttempts = 5
 )
 
 func shouldTraceLease(lease *workpb.Lease) bool {
-	n := lease.GetBatch()
-	return bits.Len32(n)-bits.TrailingZeros32(n) <= maxTracedSignificantBits && lease.GetAttempt() <= maxTracedAttempts
+	batch := lease.GetBatch()
+	significantBits := bits.Len32(batch) - bits.TrailingZeros32(batch)
+	return significantBits <= maxTracedSignificantBits && lease.GetAttempt() <= maxTracedAttempts
 }
 
 // startLeaseSpan starts a lease's span if its job is traced. The returned function ends the span.
@@ -33,13 +34,20 @@ func (a *Agent) startLeaseSpan(ctx context.Context, active *activeAttempt) (cont
 	if active.job.GetTraceParent() == "" || !shouldTraceLease(active.lease) {
 		return ctx, func(*workpb.Outcome) {}
 	}
+
 	ctx, span := telemetry.StartChildSpan(telemetry.WithTraceParent(ctx, active.job.GetTraceParent()), "lease",
-		attribute.String("millrace.job", active.job.GetJobId()), attribute.String("millrace.kind", jobspec.ShortName(active.lease.GetKind())),
-		attribute.String("millrace.stage", active.job.GetStage().GetName()), attribute.Int64("millrace.batch", int64(active.lease.GetBatch())),
-		attribute.Int64("millrace.attempt", int64(active.lease.GetAttempt())), attribute.String("millrace.worker", a.config.Name))
+		attribute.String("millrace.job", active.job.GetJobId()),
+		attribute.String("millrace.kind", jobspec.ShortName(active.lease.GetKind())),
+		attribute.String("millrace.stage", active.job.GetStage().GetName()),
+		attribute.Int64("millrace.batch", int64(active.lease.GetBatch())),
+		attribute.Int64("millrace.attempt", int64(active.lease.GetAttempt())),
+		attribute.String("millrace.worker", a.config.Name))
+
 	return ctx, func(o *workpb.Outcome) {
-		span.SetAttributes(attribute.String("millrace.outcome", jobspec.ShortName(o.GetClass())),
-			attribute.Int64("millrace.records", o.GetCounters().GetRecordsIn()), attribute.Int64("millrace.bytes", o.GetCounters().GetBytesIn()))
+		span.SetAttributes(
+			attribute.String("millrace.outcome", jobspec.ShortName(o.GetClass())),
+			attribute.Int64("millrace.records", o.GetCounters().GetRecordsIn()),
+			attribute.Int64("millrace.bytes", o.GetCounters().GetBytesIn()))
 		if protocol.Unsuccessful(o.GetClass()) {
 			span.SetStatus(codes.Error, o.GetFailure().GetMessage())
 		}

@@ -16,7 +16,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// staleProcessIdleTime is how long a process must be idle before the pool ends it to free memory for another job's batch.
+// staleProcessIdleTime is how long a process must be idle before the pool ends it to free memory for another job's
+// batch.
 const staleProcessIdleTime = 30 * time.Second
 
 // processPool manages the processes of programs and Python functions, and keeps them within the worker's slots and
@@ -34,7 +35,7 @@ type processPool struct {
 	warnOfExitError func(*workpb.JobContext, error)
 	// uploads is searched for files that the processes have written. It may be nil.
 	uploads *uploads.Uploads
-	// retainUploads is uploads.Uploads.Retain.
+	// retainUploads keeps a job's uploaded files on disk until release is called.
 	retainUploads func(job uint64) (release func() error)
 
 	mu             sync.Mutex
@@ -51,7 +52,7 @@ type pooledProcess struct {
 	// leasedGPUs holds all GPUs of the leases that the process serves. Other steps of the same leases may use these
 	// GPUs too.
 	leasedGPUs        needs.Devices
-	runningBatchCount int // the number of running batches
+	runningBatchCount int
 	lastUsedAt        time.Time
 	isExiting         bool
 
@@ -93,40 +94,46 @@ type pooledStep struct {
 
 	exitWarningOnce sync.Once // a step warns about only one of its processes, because they usually fail alike
 
-	logMu       sync.RWMutex // guards closed, and is held while a process writes to the job's log
+	logMu       sync.RWMutex // guards isLogClosed, and is held while a process writes to the job's log
 	isLogClosed bool
 }
 
-// NewPooledStep returns the processor for a step of a job's stage. It calls newWrappedStep for each process.
-func (p *processPool) NewPooledStep(job *workpb.JobContext, planned *workpb.Step, makeStep func(gpus []string) processor.Step) processor.Step {
+// NewPooledStep returns the processor for a step of a job's stage. It calls newProcess for each process.
+func (p *processPool) NewPooledStep(
+	job *workpb.JobContext, planned *workpb.Step, newProcess func(gpus []string) processor.Step,
+) processor.Step {
 	s := &pooledStep{
 		pool:           p,
 		job:            job,
 		cpusPerProcess: int(planned.GetNeeds().GetCpus()),
 		gpuShare:       needs.Share(planned.GetNeeds().GetMilliGpus()),
-		newProcess:     makeStep,
+		newProcess:     newProcess,
+		plannedStep:    planned,
 
 		processMemoryBytes: planned.GetNeeds().GetMemoryBytes(),
 		outOfMemoryAdvice:  advice.ForProcessMemory(planned),
 	}
-	if sum := needs.Of(job.GetStage()); needs.IsWarm(planned) {
-		s.slotsPerProcess = float64(sum.Slots(p.slotCount)) / float64(max(sum.Warm, 1))
+
+	if needs.IsWarm(planned) {
+		stageNeeds := needs.Of(job.GetStage())
+		s.slotsPerProcess = float64(stageNeeds.Slots(p.slotCount)) / float64(max(stageNeeds.Warm, 1))
 	}
 	if s.processMemoryBytes > 0 {
 		usable := needs.UsableMemory(p.memoryBytes, job.GetSpec().GetLimits())
-		s.slotsPerProcess = max(s.slotsPerProcess, float64(p.slotCount)*float64(s.processMemoryBytes)/float64(usable))
+		slotsForMemory := float64(p.slotCount) * float64(s.processMemoryBytes) / float64(usable)
+		s.slotsPerProcess = max(s.slotsPerProcess, slotsForMemory)
 	}
-	inLanes := s.isStream() && jobspec.SharesProcess(planned.GetPython())
+
+	isSharedInStream := s.isStream() && jobspec.SharesProcess(planned.GetPython())
 	hasNoSlot := s.slotsPerProcess == 0 && s.gpuShare == 0
-	s.sharesProcess = job.GetStage().GetCalls().GetShared() || inLanes || hasNoSlot
-	s.plannedStep = planned
+	s.sharesProcess = job.GetStage().GetCalls().GetShared() || isSharedInStream || hasNoSlot
 	s.keepWarmDigest, s.notKeptWarmNote = keepWarmDigest(job, planned)
 	return s
 }
 
 // Run runs a batch in a process of the step.
 func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	attempt := *a
+	attempt := *a // a copy, adjusted for this step's processes
 	// Limit the process's threads. The exception is a stage's only batch, which keeps all its threads unless the
 	// step specifies its CPUs.
 	if s.cpusPerProcess > 0 || !a.OnlyBatch {
@@ -140,6 +147,7 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 			attempt.GPUs = append(attempt.GPUs, s.pool.gpuNames[i])
 		}
 	}
+
 	if s.keepWarmDigest != "" {
 		attempt.KeepWarm = true
 		attempt.Log = s.muteLogAfterClose(a.Log)
@@ -147,6 +155,7 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	if s.notKeptWarmNote != nil && a.Note != nil {
 		a.Note(s.notKeptWarmNote)
 	}
+
 	process, err := s.acquireProcess(ctx, &attempt)
 	if err != nil {
 		return err
@@ -156,6 +165,7 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	if attempt.KeepWarm {
 		attempt.Programs = s.wrapToRetainUploads(process, a.Programs)
 	}
+
 	err = process.Run(ctx, &attempt, in, out)
 	s.warnOfWrittenFiles(process, a)
 	if err != nil || a.Calls.Report().Failure != nil {
@@ -164,18 +174,22 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	return err
 }
 
-// acquireProcess finds a process for an attempt, or makes room for a new process. If a GPU is full, acquire waits. A GPU
-// can be full because the coordinator leases it again as soon as it has revoked a lease, while the revoked lease's
-// process is still ending. Waiting for other processes doesn't count against the attempt's timeouts.
+// acquireProcess returns a process for an attempt. It prefers one of the step's own, then one that another step
+// keeps warm, and otherwise makes room for a new process.
+//
+// If a GPU is full, acquireProcess waits. That can happen because the coordinator leases a GPU again as soon as it has
+// revoked a lease, while the revoked lease's process is still exiting. The wait doesn't count against the attempt's
+// timeouts.
 func (s *pooledStep) acquireProcess(ctx context.Context, a *processor.Attempt) (*pooledProcess, error) {
 	p := s.pool
 	key := s.reuseKey(a)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	var victims []*pooledProcess
+
+	var victims []*pooledProcess // the processes that this call has ended
 	for ctx.Err() == nil {
 		for _, process := range slices.Backward(p.processes) {
-			if process.owningStep == s && process.leasedGPUs == a.LeasedGPUs && (process.isIdle() || s.sharesProcess && !process.isExiting) {
+			if s.canRunIn(process, a.LeasedGPUs) {
 				process.runningBatchCount++
 				return process, nil
 			}
@@ -183,12 +197,16 @@ func (s *pooledStep) acquireProcess(ctx context.Context, a *processor.Attempt) (
 		if process := s.tryAdoptProcess(key, a); process != nil {
 			return process, nil
 		}
-		switch victim, gpuFull := s.findEvictionVictim(a.LeasedGPUs); {
+
+		victim, gpuFull := s.findEvictionVictim(a.LeasedGPUs)
+		switch {
 		case victim != nil:
 			victims = append(victims, p.endIdleMatching(func(process *pooledProcess) bool { return process == victim })...)
 		case gpuFull || p.containsAny(victims):
+			// Wait until the processes in the way have exited.
 			p.evictBlockingWarmProcesses(s.job, func(process *pooledProcess) bool {
-				return slices.Contains(victims, process) || gpuFull && process.leasedGPUs&a.LeasedGPUs != 0
+				holdsFullGPU := gpuFull && process.leasedGPUs&a.LeasedGPUs != 0
+				return holdsFullGPU || slices.Contains(victims, process)
 			})
 			release := awake.Hold(ctx)
 			p.awaitChange(ctx)
@@ -196,8 +214,13 @@ func (s *pooledStep) acquireProcess(ctx context.Context, a *processor.Attempt) (
 		default:
 			evicted := make(chan struct{})
 			process := &pooledProcess{
-				Step: s.newProcess(a.GPUs), owningStep: s, leasedGPUs: a.LeasedGPUs, runningBatchCount: 1, reuseKey: key,
-				evicted: evicted, evict: sync.OnceFunc(func() { close(evicted) }),
+				Step:              s.newProcess(a.GPUs),
+				owningStep:        s,
+				leasedGPUs:        a.LeasedGPUs,
+				runningBatchCount: 1,
+				reuseKey:          key,
+				evicted:           evicted,
+				evict:             sync.OnceFunc(func() { close(evicted) }),
 			}
 			p.processes = append(p.processes, process)
 			return process, nil
@@ -206,10 +229,19 @@ func (s *pooledStep) acquireProcess(ctx context.Context, a *processor.Attempt) (
 	return nil, context.Cause(ctx)
 }
 
-// findEvictionVictim returns an idle process that must end before the step can start a new process. It returns nil if there
-// is none. It also reports whether one of the lease's GPUs lacks room.
+// canRunIn reports whether a process is one of the step's own, and can take a batch on the given GPUs now.
+func (s *pooledStep) canRunIn(process *pooledProcess, gpus needs.Devices) bool {
+	if process.owningStep != s || process.leasedGPUs != gpus {
+		return false
+	}
+	return process.isIdle() || s.sharesProcess && !process.isExiting
+}
+
+// findEvictionVictim returns an idle process that must end before the step can start a new process. It returns nil if
+// there is none. It also reports whether one of the lease's GPUs is full, counting the processes that are still
+// exiting.
 func (s *pooledStep) findEvictionVictim(gpus needs.Devices) (victim *pooledProcess, gpuFull bool) {
-	var used, staying needs.Usage
+	var used, staying needs.Usage // the GPU usage of all processes, and of those that aren't exiting
 	slots := s.slotsPerProcess
 	for _, process := range s.pool.processes {
 		used.Add(process.leasedGPUs, process.owningStep.gpuShare)
@@ -218,24 +250,32 @@ func (s *pooledStep) findEvictionVictim(gpus needs.Devices) (victim *pooledProce
 			staying.Add(process.leasedGPUs, process.owningStep.gpuShare)
 		}
 	}
-	const epsilon = 1e-6
+	const epsilon = 1e-6 // tolerates the rounding of fractional slots
 	fullGPUs := staying.Lacking(gpus, s.gpuShare)
 	lacksSlots := s.slotsPerProcess > 0 && slots > float64(s.pool.slotCount)+epsilon
+
+	// A full GPU is dealt with first. Among equal candidates, the least recently used one is chosen.
 	for _, process := range s.pool.processes {
-		holdsSlot := process.owningStep.slotsPerProcess > 0 && !process.owningStep.isStream()
-		freesCapacity := lacksSlots && holdsSlot && (process.keepWarmTimer != nil || !s.runsTogetherWith(process, gpus))
-		if fullGPUs != 0 {
+		var freesCapacity bool
+		switch {
+		case fullGPUs != 0:
 			freesCapacity = process.owningStep.gpuShare > 0 && process.leasedGPUs&fullGPUs != 0
+		case lacksSlots:
+			holdsSlot := process.owningStep.slotsPerProcess > 0 && !process.owningStep.isStream()
+			freesCapacity = holdsSlot && (process.hasOutlivedStep() || !s.runsTogetherWith(process, gpus))
 		}
-		if process.isIdle() && freesCapacity && (victim == nil || s.prefersToKeep(victim) && !s.prefersToKeep(process)) {
+		if !process.isIdle() || !freesCapacity {
+			continue
+		}
+		if victim == nil || s.prefersToKeep(victim) && !s.prefersToKeep(process) {
 			victim = process
 		}
 	}
 	return victim, used.Lacking(gpus, s.gpuShare) != 0
 }
 
-// runsTogetherWith reports whether process x runs together with step s. This is true if x serves the same leases as s, or
-// if x belongs to another stage of the same pipeline.
+// runsTogetherWith reports whether a process is needed at the same time as the step. This is true if it serves the same
+// leases, or belongs to another stage of the same pipeline.
 func (s *pooledStep) runsTogetherWith(process *pooledProcess, gpus needs.Devices) bool {
 	if process.owningStep.job == s.job {
 		return process.leasedGPUs == gpus
@@ -244,7 +284,7 @@ func (s *pooledStep) runsTogetherWith(process *pooledProcess, gpus needs.Devices
 	return inPipeline && process.owningStep.job.GetJob() == s.job.GetJob()
 }
 
-// prefersToKeep reports whether the pool should prefer to keep the idle process x, because x probably belongs to a
+// prefersToKeep reports whether the pool should prefer to keep an idle process, because it probably belongs to a
 // running lease.
 func (s *pooledStep) prefersToKeep(process *pooledProcess) bool {
 	return process.owningStep.job == s.job || process.owningStep.isStream()
@@ -253,34 +293,39 @@ func (s *pooledStep) prefersToKeep(process *pooledProcess) bool {
 // isStream reports whether the step belongs to a stream. A stream holds its slot even while no records arrive.
 func (s *pooledStep) isStream() bool { return s.job.GetStage().GetCut().GetSerial() }
 
-// awaitChange waits for a change, or for the end of ctx. The caller holds the mutex.
+// awaitChange waits until a process becomes idle or ends, or until ctx ends. The caller holds the mutex.
 func (p *processPool) awaitChange(ctx context.Context) {
-	defer context.AfterFunc(ctx, func() {
+	stop := context.AfterFunc(ctx, func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		p.processChanged.Broadcast()
-	})()
+	})
+	defer stop()
 	p.processChanged.Wait()
 }
 
+// releaseProcess ends a batch's use of a process, and marks the process as the most recently used.
 func (p *processPool) releaseProcess(process *pooledProcess) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	process.runningBatchCount--
 	process.lastUsedAt = time.Now()
-	p.processes = append(slices.DeleteFunc(p.processes, func(other *pooledProcess) bool { return other == process }), process)
+	p.processes = slices.DeleteFunc(p.processes, func(other *pooledProcess) bool { return other == process })
+	p.processes = append(p.processes, process)
 	p.processChanged.Broadcast()
 }
 
-// EndStaleProcesses is called before a batch of the given job starts. It ends the processes of other jobs that have been
-// idle for staleProcessIdleTime, such as the processes of a paused job. It spares those that the job might reuse.
+// EndStaleProcesses is called before a batch of the given job starts. It ends the processes of other jobs that have
+// been idle for staleProcessIdleTime, such as the processes of a paused job. It spares those that the job might reuse.
 func (p *processPool) EndStaleProcesses(ctx context.Context, job *workpb.JobContext, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	ended := p.endIdleMatching(func(process *pooledProcess) bool {
 		stale := !process.owningStep.isStream() && now.Sub(process.lastUsedAt) > staleProcessIdleTime
 		return process.owningStep.job.GetJob() != job.GetJob() && stale && !process.mayBeAdoptedBy(job)
 	})
+
 	p.evictBlockingWarmProcesses(job, func(process *pooledProcess) bool { return slices.Contains(ended, process) })
 	for p.containsAny(ended) && ctx.Err() == nil {
 		p.awaitChange(ctx)
@@ -293,10 +338,13 @@ func (s *pooledStep) Close() error {
 	p := s.pool
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	s.startKeepWarmTimers()
 	p.evictBannedProcesses()
 	p.endIdleMatching(func(process *pooledProcess) bool { return process.owningStep == s && !process.isReusable() })
-	for slices.ContainsFunc(p.processes, func(process *pooledProcess) bool { return process.owningStep == s && process.isExiting }) {
+
+	isOwnAndExiting := func(process *pooledProcess) bool { return process.owningStep == s && process.isExiting }
+	for slices.ContainsFunc(p.processes, isOwnAndExiting) {
 		p.processChanged.Wait()
 	}
 	return nil
@@ -308,7 +356,9 @@ func (p *processPool) Close() {
 	p.EndIdleProcesses()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for len(p.closingSteps) > 0 || slices.ContainsFunc(p.processes, func(process *pooledProcess) bool { return process.isExiting }) {
+
+	isExiting := func(process *pooledProcess) bool { return process.isExiting }
+	for len(p.closingSteps) > 0 || slices.ContainsFunc(p.processes, isExiting) {
 		p.processChanged.Wait()
 	}
 }

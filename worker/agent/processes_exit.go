@@ -14,8 +14,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// endIdleMatching begins to end all idle processes that match, and returns them. Each stays in the pool until it has exited.
-// The caller holds the mutex.
+// endIdleMatching begins to end all idle processes that match, and returns them. Each stays in the pool until it has
+// exited. The caller holds the mutex.
 func (p *processPool) endIdleMatching(match func(*pooledProcess) bool) (ended []*pooledProcess) {
 	for _, process := range p.processes {
 		if process.isIdle() && match(process) {
@@ -32,6 +32,7 @@ func (p *processPool) closeAndRemove(process *pooledProcess) {
 	if err := process.Close(); err != nil {
 		process.owningStep.exitWarningOnce.Do(func() { p.warnOfExitError(process.owningStep.job, err) })
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.processes = slices.DeleteFunc(p.processes, func(other *pooledProcess) bool { return other == process })
@@ -63,10 +64,12 @@ func (s *asyncCloseStep) Close() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.closingSteps = append(p.closingSteps, s)
+
 	go func() {
 		if err := s.Step.Close(); err != nil {
 			p.warnOfExitError(s.job, err)
 		}
+
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		p.closingSteps = slices.DeleteFunc(p.closingSteps, func(other *asyncCloseStep) bool { return other == s })
@@ -84,8 +87,8 @@ func (p *processPool) AwaitStepsClosed(job uint64) {
 	}
 }
 
-// warnOfProcessExit reports an error from ending a process. The error can't become part of the job's status, because the
-// process's batches have already been reported.
+// warnOfProcessExit reports an error from ending a process. The error can't become part of the job's status, because
+// the process's batches have already been reported.
 func (a *Agent) warnOfProcessExit(job *workpb.JobContext, err error) {
 	switch {
 	case !errors.Is(err, command.ErrUncleanExit):

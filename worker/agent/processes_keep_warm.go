@@ -1,8 +1,8 @@
 package agent
 
-// With --keep-warm, a process stays in the pool after its step has closed. It still counts against the worker's
-// slots and GPUs, and gives way like any idle process. A step of another job adopts the process if that step would
-// otherwise start an identical one. The coordinator takes no part in this, except that it names the banned users.
+// With --keep-warm, a process stays in the pool after its step has closed. It still counts against the worker's slots
+// and GPUs, and can be ended to make room like any idle process. A step of another job adopts the process if that step
+// would otherwise start an identical one. The coordinator takes no part in this, except that it names the banned users.
 
 import (
 	"cmp"
@@ -23,7 +23,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// processReuseKey contains everything that is fixed when a process starts. Processes with equal keys are interchangeable.
+// processReuseKey contains everything that is fixed when a process starts. Processes with equal keys are
+// interchangeable.
 type processReuseKey struct {
 	user        string
 	stepDigest  string // the digest of the step's code, options and uploaded files
@@ -60,9 +61,10 @@ func keepWarmDigest(job *workpb.JobContext, planned *workpb.Step) (string, *pb.N
 		if !file.GetProgram() {
 			continue
 		}
-		content := files[cmp.Or(int(file.GetSameAs()), i+1)-1].GetSha256()
-		// Without a checksum, nothing shows that another job has the same file.
-		fmt.Fprintf(digest, "%q %q", file.GetName(), cmp.Or(string(content), fmt.Sprint(job.GetJob())))
+		original := cmp.Or(int(file.GetSameAs()), i+1) // counted from 1; a duplicate refers to its original
+		checksum := files[original-1].GetSha256()
+		// Without a checksum, nothing shows that another job has the same file, so the digest is specific to this job.
+		fmt.Fprintf(digest, "%q %q", file.GetName(), cmp.Or(string(checksum), fmt.Sprint(job.GetJob())))
 	}
 	return string(digest.Sum(nil)), nil
 }
@@ -84,22 +86,24 @@ type uploadHold struct {
 	release func() error
 }
 
-// wrapToRetainUploads wraps an attempt's Programs, which is called whenever x starts an operating system process, so that
-// the job's files last as long as x. That can also happen in a later job, if the first process has exited.
+// wrapToRetainUploads wraps an attempt's Programs, which is called whenever an operating system process is started, so
+// that the job's files last as long as the pooled process. That can also happen in a later job, if the first process
+// has exited.
 func (s *pooledStep) wrapToRetainUploads(process *pooledProcess, programs func() (string, error)) func() (string, error) {
 	if programs == nil || !slices.ContainsFunc(s.job.GetUploads(), (*pb.Upload).GetProgram) {
 		return programs
 	}
 	return func() (string, error) {
 		s.pool.mu.Lock()
-		process.retainedUploads = append(process.retainedUploads, uploadHold{job: s.job.GetJob(), release: s.pool.retainUploads(s.job.GetJob())})
+		hold := uploadHold{job: s.job.GetJob(), release: s.pool.retainUploads(s.job.GetJob())}
+		process.retainedUploads = append(process.retainedUploads, hold)
 		s.pool.mu.Unlock()
 		return programs()
 	}
 }
 
-// warnOfWrittenFiles warns if x has written files among the uploads, which the worker will delete. A reused process
-// still works in the folders of the job that started it.
+// warnOfWrittenFiles warns if a process has written files among the uploads, which the worker will delete. A reused
+// process still works in the folders of the job that started it.
 func (s *pooledStep) warnOfWrittenFiles(process *pooledProcess, a *processor.Attempt) {
 	job := s.job.GetJob()
 	s.pool.mu.Lock()
@@ -115,9 +119,10 @@ func (s *pooledStep) warnOfWrittenFiles(process *pooledProcess, a *processor.Att
 func (p *processPool) EvictUploadHolders() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for _, process := range p.endIdleMatching(func(process *pooledProcess) bool {
-		return process.keepWarmTimer != nil && len(process.retainedUploads) > 0
-	}) {
+	holders := p.endIdleMatching(func(process *pooledProcess) bool {
+		return process.hasOutlivedStep() && len(process.retainedUploads) > 0
+	})
+	for _, process := range holders {
 		process.evict()
 	}
 }
@@ -137,13 +142,19 @@ func (s *pooledStep) reuseKey(a *processor.Attempt) processReuseKey {
 		return processReuseKey{}
 	}
 	return processReuseKey{
-		user: s.job.GetUser(), stepDigest: s.keepWarmDigest, gpus: a.LeasedGPUs, threads: a.Threads,
-		timeout: a.Calls.Rules().Timeout, memoryBytes: s.job.GetSpec().GetLimits().GetMaxMemoryBytes(),
-		timeZone: s.job.GetSpec().GetTimeZone(),
+		user:        s.job.GetUser(),
+		stepDigest:  s.keepWarmDigest,
+		timeZone:    s.job.GetSpec().GetTimeZone(),
+		gpus:        a.LeasedGPUs,
+		threads:     a.Threads,
+		timeout:     a.Calls.Rules().Timeout,
+		memoryBytes: s.job.GetSpec().GetLimits().GetMaxMemoryBytes(),
 	}
 }
 
 func (p *pooledProcess) isReusable() bool { return p.reuseKey != processReuseKey{} }
+
+func (p *pooledProcess) hasOutlivedStep() bool { return p.keepWarmTimer != nil }
 
 // mayBeAdoptedBy reports whether a job might adopt the process. It can't compare steps, because the job's first leases
 // may be for planning or for earlier stages.
@@ -151,21 +162,24 @@ func (p *pooledProcess) mayBeAdoptedBy(job *workpb.JobContext) bool {
 	return p.isReusable() && keepWarmDuration(job) > 0 && p.reuseKey.user == job.GetUser()
 }
 
-// tryAdoptProcess takes over an idle process with the given key for one batch, or returns nil. The process's previous step
-// may still be open, because a queued job can start before the worker learns that the previous job has ended. The
+// tryAdoptProcess takes over an idle process with the given key for one batch, or returns nil. The process's previous
+// step may still be open, because a queued job can start before the worker learns that the previous job has ended. The
 // caller holds the pool's mutex.
 func (s *pooledStep) tryAdoptProcess(key processReuseKey, a *processor.Attempt) *pooledProcess {
 	for _, process := range slices.Backward(s.pool.processes) {
-		if process.isIdle() && process.isReusable() && process.reuseKey == key {
-			process.stopKeepWarmTimer()
-			if process.owningStep.job.GetJob() != s.job.GetJob() && a.Note != nil {
-				a.Note(note.ReusedProcess.New())
-			}
-			python.ApplyJobSettings(process.Step, s.plannedStep.GetPython())
-			process.owningStep = s
-			process.runningBatchCount++
-			return process
+		isMatch := process.isIdle() && process.isReusable() && process.reuseKey == key
+		if !isMatch {
+			continue
 		}
+
+		process.stopKeepWarmTimer()
+		if process.owningStep.job.GetJob() != s.job.GetJob() && a.Note != nil {
+			a.Note(note.ReusedProcess.New())
+		}
+		python.ApplyJobSettings(process.Step, s.plannedStep.GetPython())
+		process.owningStep = s
+		process.runningBatchCount++
+		return process
 	}
 	return nil
 }
@@ -186,8 +200,8 @@ func (s *pooledStep) endUnadoptedProcesses() {
 	s.pool.endIdleMatching(func(process *pooledProcess) bool { return process.owningStep == s })
 }
 
-// evictBlockingWarmProcesses shortens the exit grace of other jobs' kept processes that are ending and in the way of the given job.
-// The caller holds the mutex.
+// evictBlockingWarmProcesses shortens the exit grace of other jobs' kept processes that are ending and in the way of
+// the given job. The caller holds the mutex.
 func (p *processPool) evictBlockingWarmProcesses(waitingJob *workpb.JobContext, isBlocking func(*pooledProcess) bool) {
 	for _, process := range p.processes {
 		keptByOther := process.isReusable() && process.owningStep.job.GetJob() != waitingJob.GetJob()
@@ -208,9 +222,10 @@ func (p *processPool) SetBannedUsers(names []string) {
 
 // evictBannedProcesses evicts the processes of banned users that have outlived their steps. The caller holds the mutex.
 func (p *processPool) evictBannedProcesses() {
-	for _, process := range p.endIdleMatching(func(process *pooledProcess) bool {
-		return process.keepWarmTimer != nil && slices.Contains(p.bannedUsers, process.reuseKey.user)
-	}) {
+	banned := p.endIdleMatching(func(process *pooledProcess) bool {
+		return process.hasOutlivedStep() && slices.Contains(p.bannedUsers, process.reuseKey.user)
+	})
+	for _, process := range banned {
 		process.evict()
 	}
 }

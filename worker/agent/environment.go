@@ -32,8 +32,8 @@ const (
 	UserEnvironmentInJobZone
 )
 
-// defaultVariables returns the value of Attempt.DefaultEnv for a job. Anything that it takes from the job must also be part
-// of reuseKey.
+// defaultVariables returns the value of Attempt.DefaultEnv for a job. Anything that it takes from the job must also be
+// part of processReuseKey.
 func (e EnvironmentMode) defaultVariables(job *workpb.JobContext) map[string]string {
 	zone := cmp.Or(job.GetSpec().GetTimeZone(), "UTC")
 	usersSeed := cmp.Or(os.Getenv("PYTHONHASHSEED"), "0")
@@ -43,6 +43,8 @@ func (e EnvironmentMode) defaultVariables(job *workpb.JobContext) map[string]str
 	case UserEnvironmentInJobZone:
 		return map[string]string{"PYTHONHASHSEED": usersSeed, "TZ": zone}
 	}
+
+	// On a cluster, also clear the variables that would override LANG.
 	env := map[string]string{"PYTHONHASHSEED": "0", "TZ": zone, "LANG": "C.UTF-8"}
 	for _, entry := range os.Environ() {
 		if name, _, _ := strings.Cut(entry, "="); name == "LANGUAGE" || strings.HasPrefix(name, "LC_") {
@@ -75,8 +77,11 @@ func (s userCodeStep) Run(ctx context.Context, a *processor.Attempt, in processo
 // withDefaultEnv adds the default variables to a program or Python function, whose own variables are in jobEnv.
 func (a *Agent) withDefaultEnv(step processor.Step, job *workpb.JobContext, jobEnv map[string]string) processor.Step {
 	s := userCodeStep{Step: step, isOnCluster: !a.config.IsSingleUser, defaultEnv: a.config.Environment.defaultVariables(job)}
+
+	zone := s.defaultEnv["TZ"]
 	_, setsZone := jobEnv["TZ"]
-	if zone := s.defaultEnv["TZ"]; !setsZone && jobEnv["TZDIR"] == "" && a.lacksTimeZoneFile(zone) {
+	jobControlsZone := setsZone || jobEnv["TZDIR"] != ""
+	if !jobControlsZone && a.lacksTimeZoneFile(zone) {
 		// The note doesn't name the worker, because one note for each worker would crowd out the job's other notes.
 		s.warning = note.MissingTimeZone.New("zone", zone)
 		a.log.Info("the job's time zone has no file on this machine", "job", job.GetJobId(), "time_zone", zone)
@@ -90,12 +95,14 @@ func (a *Agent) lacksTimeZoneFile(zone string) bool {
 	if zone == "" || zone == "UTC" || zone == "Etc/UTC" {
 		return false
 	}
+
 	folder := "/usr/share/zoneinfo"
 	for _, entry := range a.sandbox.Environ() {
 		if other, ok := strings.CutPrefix(entry, "TZDIR="); ok {
 			folder = cmp.Or(other, folder)
 		}
 	}
+
 	// The name comes from a client, which must not learn whether files exist outside the folder.
 	if !filepath.IsLocal(zone) {
 		return true
@@ -104,8 +111,8 @@ func (a *Agent) lacksTimeZoneFile(zone string) bool {
 	return err != nil
 }
 
-// withBuildMismatchWarning makes a Go function warn if another build has planned its job. The function still runs, because
-// jobs must survive a rolling upgrade.
+// withBuildMismatchWarning makes a Go function warn if another build has planned its job. The function still runs,
+// because jobs must survive a rolling upgrade.
 func withBuildMismatchWarning(step processor.Step, job *workpb.JobContext) processor.Step {
 	planned, own := job.GetPlan().GetBuild(), buildid.Own()
 	if planned == "" || own == "" || planned == own {

@@ -22,6 +22,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file decides which programs and Python functions a job may run on this worker, and makes their steps. A program
+// must be listed in Config.AllowCommands, unless the job belongs to the worker's owner. A Python function needs either
+// one of the worker's named environments or an allowed interpreter. A refusal is an Ineligible error, because another
+// worker may accept the job.
+
 // checkServesUser refuses a job if the worker doesn't serve the job's user.
 func (a *Agent) checkServesUser(job *workpb.JobContext) error {
 	if users := a.config.OnlyForUsers; len(users) > 0 && !slices.Contains(users, job.GetUser()) {
@@ -38,8 +43,8 @@ func (a *Agent) offeredCommands() command.Allowed {
 	return a.config.AllowCommands
 }
 
-// commandsAllowedForJob returns the programs that a job may run. If the worker has an owner and AllowCommands is empty, it
-// returns an error for the jobs of all other users. This error also blocks their Python functions, because such a
+// commandsAllowedForJob returns the programs that a job may run. If the worker has an owner and AllowCommands is empty,
+// it returns an error for the jobs of all other users. This error also blocks their Python functions, because such a
 // worker may lack a sandbox.
 func (a *Agent) commandsAllowedForJob(job *workpb.JobContext) (command.Allowed, error) {
 	switch c := &a.config; {
@@ -58,9 +63,11 @@ func (a *Agent) newCommandStep(job *workpb.JobContext, step *workpb.Step) (proce
 	if err != nil {
 		return nil, err
 	}
-	if err := allowed.Check(step.GetCommand(), slices.ContainsFunc(job.GetUploads(), jobspec.IsWorkDirUpload), a.sandbox); err != nil {
+	hasWorkDirUploads := slices.ContainsFunc(job.GetUploads(), jobspec.IsWorkDirUpload)
+	if err := allowed.Check(step.GetCommand(), hasWorkDirUploads, a.sandbox); err != nil {
 		return nil, err
 	}
+
 	pooled := a.processPool.NewPooledStep(job, step, func(gpus []string) processor.Step {
 		return command.New(step.GetCommand(), a.sandbox.For(job.GetUser(), gpus))
 	})
@@ -79,22 +86,27 @@ func (a *Agent) newPythonStep(job *workpb.JobContext, step *workpb.Step) (proces
 	return a.withDefaultEnv(pooled, job, function.GetOptions().GetEnv()), nil
 }
 
-// detectAsyncFunction asks Python whether a stage's function is async. Python runs with the same permissions and sandbox as
-// for the function's calls.
+// detectAsyncFunction asks Python whether a stage's function is async. Python runs with the same permissions and
+// sandbox as for the function's calls.
 func (a *Agent) detectAsyncFunction(ctx context.Context, job *workpb.JobContext, s *pb.Stage) (bool, error) {
-	function, err := a.resolveAllowedPython(job, &workpb.PythonStep{Function: s.GetPython(), Options: jobspec.PythonOptionsOf(job.GetSpec(), s)})
+	planned := &workpb.PythonStep{Function: s.GetPython(), Options: jobspec.PythonOptionsOf(job.GetSpec(), s)}
+	function, err := a.resolveAllowedPython(job, planned)
 	if err != nil {
 		return false, err
 	}
 	if job.GetNoAsyncFunctions() {
 		return false, nil
 	}
+
 	// In `run`, the client has already inspected the module, so try to use its result.
-	if _, name, _ := jobspec.SplitPython(s.GetPython()); a.config.IsSingleUser {
-		if kind := outline.Of(function.GetOptions().GetModule()).Names[name]; kind == outline.Plain || kind == outline.Async {
+	if a.config.IsSingleUser {
+		_, name, _ := jobspec.SplitPython(s.GetPython())
+		kind := outline.Of(function.GetOptions().GetModule()).Names[name]
+		if kind == outline.Plain || kind == outline.Async {
 			return kind == outline.Async, nil
 		}
 	}
+
 	trial := a.runner.NewTrialAttempt(job)
 	trial.DefaultEnv = a.config.Environment.defaultVariables(job)
 	trial.OnCluster = !a.config.IsSingleUser
@@ -103,6 +115,7 @@ func (a *Agent) detectAsyncFunction(ctx context.Context, job *workpb.JobContext,
 	trial.TempDir = func() (string, error) { return a.tempFolder.Path(), nil }
 	trial.Status = func(string) {}
 	trial.Count = func(string, int64) {}
+
 	mayRunHere := s.GetGpus() == 0 && s.GetMemoryBytes() == 0 && len(s.GetLabels()) == 0
 	return python.IsAsync(ctx, trial, function, a.sandbox.For(job.GetUser(), nil), mayRunHere)
 }
@@ -114,8 +127,10 @@ func (a *Agent) resolveAllowedPython(job *workpb.JobContext, function *workpb.Py
 	if err != nil {
 		return nil, err
 	}
+
 	name := function.GetOptions().GetEnvironment()
-	if name == "" && function.GetOptions().GetInterpreter() == "" && a.hasDefaultPython() {
+	choosesPython := name != "" || function.GetOptions().GetInterpreter() != ""
+	if !choosesPython && a.hasDefaultPython() {
 		name = defaultPythonEnvName
 	}
 	if name != "" {
@@ -135,7 +150,8 @@ func (a *Agent) resolveAllowedPython(job *workpb.JobContext, function *workpb.Py
 	if name != "" || pythonInterpreterPattern.MatchString(filepath.Base(command.Program(checked))) {
 		checked.Options.Env = nil
 	}
-	return function, allowed.Check(checked, false, a.sandbox)
+	const hasWorkDirUploads = false
+	return function, allowed.Check(checked, hasWorkDirUploads, a.sandbox)
 }
 
 // pythonInterpreterPattern matches the file names of Python interpreters, such as python3.13t.
@@ -149,13 +165,14 @@ func (a *Agent) hasDefaultPython() bool {
 	return has
 }
 
-// inspectPythonEnvs inspects the worker's Python environments. If the worker confines programs, it refuses an environment
-// that a job could change.
+// inspectPythonEnvs inspects the worker's Python environments. If the worker confines programs, it refuses an
+// environment that a job could change.
 func (a *Agent) inspectPythonEnvs() error {
 	checkPath := a.config.DataRoots.CheckUnwritable
 	if a.config.Sandbox == nil {
 		checkPath = func(string) error { return nil }
 	}
+
 	a.pythonEnvsByName = map[string]python.Environment{}
 	for name, path := range a.config.PythonEnvs {
 		env, err := python.Inspect(path, checkPath)
@@ -178,6 +195,7 @@ func (a *Agent) programPaths() (paths []string) {
 		paths = append(paths, installer)
 	}
 	return slices.DeleteFunc(append(paths, a.config.AllowCommands...), func(path string) bool {
-		return filepath.Base(path) == path || a.config.DataRoots.CheckFixed(path) != nil
+		isBareName := filepath.Base(path) == path
+		return isBareName || a.config.DataRoots.CheckFixed(path) != nil
 	})
 }

@@ -8,6 +8,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A step's rate limit applies to the whole cluster, so the leader enforces it by granting permits, one for each call.
+// A call queues in awaitRatePermit, the worker requests as many permits as it has waiting calls, and
+// handleRatePermits starts those calls in order as the permits arrive.
+
 // sparePermitTTL is how long a permit stays valid if no call is waiting for it. Keeping permits for longer would allow
 // a burst of calls above the rate.
 const sparePermitTTL = 50 * time.Millisecond
@@ -16,8 +20,8 @@ const sparePermitTTL = 50 * time.Millisecond
 // call starts without a leader. While calls wait, one request for permits is outstanding.
 type ratePermits struct {
 	waitingCalls   []chan struct{} // one channel per waiting call, oldest first; closed to start the call
-	spareCount     int
-	sparesExpireAt time.Time // when the spare permits expire
+	spareCount     int             // permits that arrived when no call was waiting for them
+	sparesExpireAt time.Time
 }
 
 func (j *jobState) getOrCreatePermits(step uint32) *ratePermits {
@@ -54,17 +58,23 @@ func (p *ratePermits) addGranted(calls int, now time.Time) {
 func (a *Agent) awaitRatePermit(ctx context.Context, job uint64, step uint32) error {
 	granted := make(chan struct{})
 	a.runLocked(func() {
-		// If the job is unknown, don't queue the call. The job's leases have been revoked, so ctx will end the
-		// wait.
-		if state := a.jobsByNumber[job]; state != nil && state.getOrCreatePermits(step).takeOrEnqueue(granted, time.Now()) {
+		state := a.jobsByNumber[job]
+		if state == nil {
+			return // the job's leases have been revoked, so ctx will end the wait
+		}
+		mustRequest := state.getOrCreatePermits(step).takeOrEnqueue(granted, time.Now())
+		if mustRequest {
 			a.requestStepPermits(job, step)
 		}
 	})
+
 	select {
 	case <-granted:
 		return nil
 	case <-ctx.Done():
 	}
+
+	// The call was cancelled, so remove it from the queue.
 	a.runLocked(func() {
 		if state := a.jobsByNumber[job]; state != nil {
 			p := state.getOrCreatePermits(step)
@@ -82,11 +92,13 @@ func (a *Agent) requestJobPermits(job uint64) {
 }
 
 func (a *Agent) requestStepPermits(job uint64, step uint32) {
-	if n := len(a.jobsByNumber[job].getOrCreatePermits(step).waitingCalls); n > 0 && a.sessionMachine.IsAttached() {
-		a.link.addToUnsentRequest(func(r *workpb.SessionRequest) {
-			r.PermitRequests = append(r.PermitRequests, &workpb.RatePermits{Job: job, Step: step, Calls: uint32(n)})
-		})
+	calls := len(a.jobsByNumber[job].getOrCreatePermits(step).waitingCalls)
+	if calls == 0 || !a.sessionMachine.IsAttached() {
+		return
 	}
+	a.link.addToUnsentRequest(func(r *workpb.SessionRequest) {
+		r.PermitRequests = append(r.PermitRequests, &workpb.RatePermits{Job: job, Step: step, Calls: uint32(calls)})
+	})
 }
 
 // handleRatePermits hands out the permits in a message, and requests more for the calls that still wait. It also
@@ -99,6 +111,7 @@ func (a *Agent) handleRatePermits(response *workpb.SessionResponse) {
 			a.requestStepPermits(p.GetJob(), p.GetStep())
 		}
 	}
+
 	if response.GetAttached() != nil {
 		for job := range a.jobsByNumber {
 			a.requestJobPermits(job)

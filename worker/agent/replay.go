@@ -28,8 +28,15 @@ import (
 	"github.com/millrace/millrace/worker/attempt"
 )
 
-// Replay runs one batch as a worker with this config would. It passes the outcome and the output to the function
-// take. It never writes to config.Store. If the job has a sink, the output is the content of the sink's files. If
+// A replay runs one batch of an earlier job again on the user's machine, to reproduce a failure. It uses an Agent
+// without a session: the lease and the job's context come from the coordinator's GetBatch, and are adjusted so that
+// the replay leaves the job's store and output files untouched.
+
+// replayMemoryDivisor limits the objects that a replay keeps in memory to 1/replayMemoryDivisor of Config.MemoryBytes.
+const replayMemoryDivisor = 8
+
+// Replay runs one batch as a worker with this config would, and passes the outcome and the output to handleResult.
+// It never writes to config.Store. If the job has a sink, the output is the content of the sink's files. If
 // letter is not nil, the batch consists only of that dead letter's record.
 func Replay(
 	ctx context.Context,
@@ -42,6 +49,7 @@ func Replay(
 	if err := config.Validate(); err != nil {
 		return err
 	}
+
 	folder, err := temp.Open(config.TempDir)
 	if err != nil {
 		return err
@@ -50,10 +58,13 @@ func Replay(
 	if err != nil {
 		return errors.Join(err, folder.Close())
 	}
-	a := &Agent{config: config, log: config.Logger, tempFolder: folder, store: &overlayStore{store.NewSpill(config.MemoryBytes/8, scratch), config.Store}}
+
+	overlay := &overlayStore{Store: store.NewSpill(config.MemoryBytes/replayMemoryDivisor, scratch), lowerStore: config.Store}
+	a := &Agent{config: config, log: config.Logger, tempFolder: folder, store: overlay}
 	a.initRunner()
 	// Always verify the plan, because it comes from a worker and now runs on the client's machine.
 	a.runner.VerifyLease = a.verifyLease
+
 	err = a.replayBatch(ctx, proto.CloneOf(batch), letter, handleResult)
 	err = errors.Join(err, a.runner.Close())
 	a.processPool.Close()
@@ -71,11 +82,13 @@ func (a *Agent) replayBatch(
 	if protocol.HasValues(job.GetPlan().GetBookmark()) && lease.GetRange().GetStage() == 1 {
 		return errors.New("the values of an incremental job can't be replayed: run its program with the value that `millrace dead list` shows")
 	}
+
 	if letter != nil {
 		if err := a.narrowLeaseToDeadLetter(ctx, job, lease, letter); err != nil {
 			return err
 		}
 	}
+	// Capture the output instead of writing the sink's files.
 	if job.GetStage().GetOutput() == workpb.OutputKind_OUTPUT_KIND_FILES {
 		job.Stage.Output = workpb.OutputKind_OUTPUT_KIND_BYTES
 		if endpoint.OutputOf(job.GetSpec().GetSink()).Commit == endpoint.Rows {
@@ -87,9 +100,11 @@ func (a *Agent) replayBatch(
 		calls.MayStop = false
 		calls.Retries = 0
 	}
+
 	limited, stop := withLeaseTimeout(ctx, lease)
 	defer stop()
-	outcome := a.runner.Run(limited, lease, job, &attempt.ProgressTracker{Shutdown: processor.Shutdown{Interrupted: ctx.Done()}})
+	progress := &attempt.ProgressTracker{Shutdown: processor.Shutdown{Interrupted: ctx.Done()}}
+	outcome := a.runner.Run(limited, lease, job, progress)
 	var parts []processor.Part
 	if outcome.GetOutput() != nil {
 		parts = exchange.Parts(a.store, []*workpb.Output{outcome.GetOutput()})
@@ -112,46 +127,61 @@ func (s *overlayStore) Read(ctx context.Context, name string, offset, length int
 	return object, err
 }
 
-// narrowLeaseToDeadLetter changes a lease so that it reads only a dead letter's record. The lease reads the original file if
-// that file is available and unchanged. Otherwise it reads a new file with the record's text from the dead letter.
+// narrowLeaseToDeadLetter changes a lease so that it reads only a dead letter's record. The lease reads the original
+// file if that file is available and unchanged. Otherwise it reads a new file with the record's text from the dead
+// letter.
 func (a *Agent) narrowLeaseToDeadLetter(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, letter *pb.DeadLetter) error {
 	lease.Batch = letter.GetBatch()
 	lease.Attempt = max(letter.GetAttempt(), 1)
 	lease.DeadLetterBudget = 0
+
 	i := slices.IndexFunc(lease.GetSplits(), func(s *workpb.Split) bool { return s.GetSource().Place() == letter.GetFile() })
 	if i < 0 {
 		return fmt.Errorf("the record comes from %s, which its batch did not read", letter.GetFile())
 	}
-	source := lease.GetSplits()[i].GetSource()
+
+	fragment := lease.GetSplits()[i].GetSource()
 	_, plan := protocol.Scanned(job)
-	if plan.GetFormat() == pb.Format_FORMAT_FILES {
+	if plan.GetFormat() == pb.Format_FORMAT_FILES { // the record is the whole file
 		lease.Splits = lease.GetSplits()[i : i+1]
 		return nil
 	}
 	// Read a message from its topic, because the dead letter lacks the message's key and headers.
-	if p := source.GetPartition(); p != nil {
-		at := letter.GetOffset() - p.From
-		lease.Splits = []*workpb.Split{{From: at, To: at + 1, Source: source}}
+	if partition := fragment.GetPartition(); partition != nil {
+		at := letter.GetOffset() - partition.From
+		lease.Splits = []*workpb.Split{{From: at, To: at + 1, Source: fragment}}
 		return nil
 	}
-	if ownBatch := letter.GetAttempts() > 0; ownBatch &&
-		(source.GetUnit() == workpb.Unit_UNIT_RECORDS || isUploaded(job, source) || a.isFileUnchanged(ctx, source)) {
+	// If the record had a batch of its own, the lease already reads only that record.
+	hadOwnBatch := letter.GetAttempts() > 0
+	if hadOwnBatch && a.canReadOriginal(ctx, job, fragment) {
 		return nil
 	}
-	switch inputFormat := plan.GetFormat(); {
-	case int64(len(protocol.LetterRecord(letter))) < letter.GetRecordBytes():
-		return fmt.Errorf("only the first %d of the record's %d bytes were kept, and %s is missing here or has changed", len(protocol.LetterRecord(letter)), letter.GetRecordBytes(), letter.GetFile())
-	case formats.Of(inputFormat).Binary():
-		return fmt.Errorf("replaying a row of %s needs its file, but %s is missing here or has changed", jobspec.ShortName(inputFormat), letter.GetFile())
+
+	// Fall back to the text in the dead letter.
+	record := protocol.LetterRecord(letter)
+	if int64(len(record)) < letter.GetRecordBytes() {
+		return fmt.Errorf("only the first %d of the record's %d bytes were kept, and %s is missing here or has changed",
+			len(record), letter.GetRecordBytes(), letter.GetFile())
 	}
+	if formats.Of(plan.GetFormat()).Binary() {
+		return fmt.Errorf("replaying a row of %s needs its file, but %s is missing here or has changed",
+			jobspec.ShortName(plan.GetFormat()), letter.GetFile())
+	}
+
 	dialect, err := format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()})
 	if err != nil {
 		return err
 	}
-	head := csvHeaderForDeadLetter(plan, dialect, source, letter)
-	a.runner.RecordOffsetShift = letter.GetOffset() - int64(len(head))
-	text := slices.Concat(head, bytes.TrimSuffix(protocol.LetterRecord(letter), []byte("\n")), []byte{dialect.Newline()})
-	return a.replaceInputWithText(ctx, job, lease, source, text)
+	header := csvHeaderForDeadLetter(plan, dialect, fragment, letter)
+	a.runner.RecordOffsetShift = letter.GetOffset() - int64(len(header))
+	text := slices.Concat(header, bytes.TrimSuffix(record, []byte("\n")), []byte{dialect.Newline()})
+	return a.replaceInputWithText(ctx, job, lease, fragment, text)
+}
+
+// canReadOriginal reports whether a replay can read a fragment from the same place as the job did.
+func (a *Agent) canReadOriginal(ctx context.Context, job *workpb.JobContext, fragment *workpb.Fragment) bool {
+	return fragment.GetUnit() == workpb.Unit_UNIT_RECORDS || isUploaded(job, fragment) || a.isFileUnchanged(ctx, fragment)
 }
 
 // isFileUnchanged reports whether a file can be read here, and is unchanged since planning.
@@ -166,8 +196,8 @@ func isUploaded(job *workpb.JobContext, fragment *workpb.Fragment) bool {
 	})
 }
 
-// csvHeaderForDeadLetter returns the CSV header to put before a dead letter's record in a file of its own. It returns nil for a
-// record at offset 0, which already includes the header.
+// csvHeaderForDeadLetter returns the CSV header to put before a dead letter's record in a file of its own. It returns
+// nil for a record at offset 0, which already includes the header.
 func csvHeaderForDeadLetter(plan *workpb.Plan, dialect *reader.Dialect, fragment *workpb.Fragment, letter *pb.DeadLetter) []byte {
 	if plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader() || letter.GetOffset() == 0 {
 		return nil
@@ -181,7 +211,9 @@ func csvHeaderForDeadLetter(plan *workpb.Plan, dialect *reader.Dialect, fragment
 
 // replaceInputWithText makes a lease read the given text instead of its file. To do so, it stores the text as an upload
 // under the file's path.
-func (a *Agent) replaceInputWithText(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, fragment *workpb.Fragment, text []byte) error {
+func (a *Agent) replaceInputWithText(
+	ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, fragment *workpb.Fragment, text []byte,
+) error {
 	size := int64(len(text))
 	table := protocol.ScannedTable(job)
 	src, plan := protocol.Scanned(job)
@@ -190,6 +222,8 @@ func (a *Agent) replaceInputWithText(ctx context.Context, job *workpb.JobContext
 		Path: fragment.GetPath(), Name: fragment.GetName(), SizeBytes: size, ModifiedUnixNanos: fragment.GetModifiedUnixNanos(),
 		Table: table != nil, TableName: table.GetName(),
 	})
+
+	// Describe the fragment as a plain, uncompressed file with an unknown number of records.
 	fragment.SizeBytes = size
 	fragment.Extent = size
 	fragment.Records = -1
@@ -204,5 +238,7 @@ func (a *Agent) replaceInputWithText(ctx context.Context, job *workpb.JobContext
 		csv.Skip = nil
 	}
 	src.Encoding = "" // the text is already decoded
-	return a.store.Create(ctx, output.UploadName(job.GetJob(), len(job.GetUploads())-1), output.FrameUpload(bytes.NewReader(text)))
+
+	object := output.UploadName(job.GetJob(), len(job.GetUploads())-1)
+	return a.store.Create(ctx, object, output.FrameUpload(bytes.NewReader(text)))
 }

@@ -25,7 +25,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// sideTableStep is the step of a program or a function that has small tables in addition to its input. It reads the
+// A side table is a small table that a program or function receives in addition to its input. A program receives the
+// path of a copy in the worker's temporary folder, whereas a function receives the records in memory.
+//
+// A table is normally read from its files. A stream instead saves a snapshot of each table (writeTableSnapshot), and
+// its steps read that snapshot (readTableSnapshot). Table.OfStages marks such a table.
+
+// sideTableStep wraps the step of a program or a function that has side tables. It reads the
 // tables before its first batch, and keeps them until it is closed.
 type sideTableStep struct {
 	processor.Step
@@ -53,13 +59,18 @@ func (s *sideTableStep) Close() error {
 	return errors.Join(s.Step.Close(), os.RemoveAll(s.copiesFolder))
 }
 
+// loadTables returns the step's tables and the folder with their copies, and reads them if necessary.
 func (s *sideTableStep) loadTables(ctx context.Context, a *processor.Attempt) (tables []processor.Table, folder string, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	// Reuse the loaded tables, unless the temporary folder with their copies has been removed.
-	if _, err := os.Stat(s.copiesFolder); s.tables != nil && (s.copiesFolder == "" || err == nil) {
+	_, statErr := os.Stat(s.copiesFolder)
+	areCopiesIntact := s.copiesFolder == "" || statErr == nil
+	if s.tables != nil && areCopiesIntact {
 		return s.tables, s.copiesFolder, nil
 	}
+
 	if s.plannedStep.GetCommand() != nil {
 		if folder, err = os.MkdirTemp(s.agent.tempFolder.Path(), "tables-"); err != nil {
 			return nil, "", err
@@ -77,6 +88,7 @@ func (s *sideTableStep) loadTables(ctx context.Context, a *processor.Attempt) (t
 		}
 		tables = append(tables, table)
 	}
+
 	s.tables = tables
 	s.copiesFolder = folder
 	return tables, folder, nil
@@ -90,7 +102,7 @@ func (s *sideTableStep) sourceOptions(ctx context.Context, t *workpb.Table) sour
 	}
 }
 
-// readTableSnapshot returns the saved content of a stream's table, as the method snapshot has written it.
+// readTableSnapshot returns the saved content of a stream's table, as writeTableSnapshot has written it.
 func readTableSnapshot(ctx context.Context, a *processor.Attempt, t *workpb.Table) ([]byte, error) {
 	for _, read := range a.Reads {
 		if read.Table == t.GetName() && len(read.Parts) == 1 && read.Parts[0].Open != nil {
@@ -108,10 +120,11 @@ func readTableSnapshot(ctx context.Context, a *processor.Attempt, t *workpb.Tabl
 // copyTableToFolder copies a program's table into a new folder, and returns the path for the program.
 func (s *sideTableStep) copyTableToFolder(ctx context.Context, a *processor.Attempt, t *workpb.Table, folder string) (string, error) {
 	if !t.GetOfStages() {
-		o := s.sourceOptions(ctx, t)
-		defer o.Uploads.Close()
-		return source.CopyTable(ctx, t, o, folder)
+		options := s.sourceOptions(ctx, t)
+		defer options.Uploads.Close()
+		return source.CopyTable(ctx, t, options, folder)
 	}
+
 	content, err := readTableSnapshot(ctx, a, t)
 	if err != nil {
 		return "", err
@@ -121,7 +134,8 @@ func (s *sideTableStep) copyTableToFolder(ctx context.Context, a *processor.Atte
 		return "", err
 	}
 	archive.RegisterDecompressor(zip.Deflate, flate.NewReader)
-	return filepath.Join(folder, filepath.Clean("/"+archive.Comment)), os.CopyFS(folder, archive)
+	path := filepath.Join(folder, filepath.Clean("/"+archive.Comment)) // see writeTableAsZip
+	return path, os.CopyFS(folder, archive)
 }
 
 // readTableIntoMemory reads a function's table into memory.
@@ -130,38 +144,46 @@ func (s *sideTableStep) readTableIntoMemory(ctx context.Context, a *processor.At
 	if t.GetOfStages() {
 		content, err = readTableSnapshot(ctx, a, t)
 	} else {
-		kept := &arrowBufferOutput{}
-		err = s.writeTableSnapshot(ctx, a, t, kept)
-		content = kept.Bytes()
+		buffer := &arrowBufferOutput{}
+		err = s.writeTableSnapshot(ctx, a, t, buffer)
+		content = buffer.Bytes()
 	}
+	if err != nil {
+		return processor.Input{}, err
+	}
+
 	in = source.NewReader(t.GetSource(), t.GetFiles(), source.Options{}).Input(nil)
 	if in.Format == pb.Format_FORMAT_LINES {
 		open := func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(content)), nil }
 		in.Parts = []processor.Part{{Offset: -1, Open: open}}
-		return in, err
+		return in, nil
 	}
 	records := func(context.Context) processor.Records { return format.ArrowRecords(bytes.NewReader(content)) }
-	return processor.Input{Format: pb.Format_FORMAT_ARROW, Columns: t.GetColumns(), Parts: []processor.Part{{Records: records}}}, err
+	return processor.Input{Format: pb.Format_FORMAT_ARROW, Columns: t.GetColumns(), Parts: []processor.Part{{Records: records}}}, nil
 }
 
-// writeTableSnapshot writes a table's content to an output. For a program, it writes the table's files as a ZIP archive. For
-// a function, it writes a table of lines as text. It writes any other table as records, with the columns that a
-// query would see.
+// writeTableSnapshot writes a table's content to an output. For a program, it writes the table's files as a ZIP
+// archive. For a function, it writes a table of lines as text. It writes any other table as records, with the columns
+// that a query would see.
 func (s *sideTableStep) writeTableSnapshot(ctx context.Context, a *processor.Attempt, t *workpb.Table, to processor.Output) error {
 	if s.plannedStep.GetCommand() != nil {
 		return s.writeTableAsZip(ctx, a, t, to)
 	}
-	o := s.sourceOptions(ctx, t)
-	defer o.Uploads.Close()
-	o.Note = a.Note
-	in, _, err := source.OpenTable(ctx, t, o)
+
+	options := s.sourceOptions(ctx, t)
+	defer options.Uploads.Close()
+	options.Note = a.Note
+	in, _, err := source.OpenTable(ctx, t, options)
 	if err != nil {
 		return err
 	}
+
+	// The table is not the batch's input, so reading it must not count as progress.
 	quiet := *a
 	quiet.Read = func(int64, int64) {}
 	quiet.Skip = source.BadInTable(t)
 	quiet.Reads = nil
+
 	if in.Format == pb.Format_FORMAT_LINES {
 		return format.Encode(ctx, &quiet, in, in.Format, format.EncoderOptions{}, to)
 	}
@@ -185,12 +207,13 @@ func (s *sideTableStep) writeTableAsZip(ctx context.Context, a *processor.Attemp
 	if err != nil {
 		return err
 	}
+
 	archive := zip.NewWriter(to)
 	return errors.Join(archive.AddFS(os.DirFS(folder)), archive.SetComment(strings.TrimPrefix(path, folder)), archive.Close())
 }
 
-// arrowBufferOutput is an output that copies its records into an Arrow stream in memory. Unlike DuckDB's record batches,
-// the copy stays valid after the step ends.
+// arrowBufferOutput is an output that copies its records into an Arrow stream in memory. Unlike DuckDB's record
+// batches, the copy stays valid after the step ends.
 type arrowBufferOutput struct {
 	bytes.Buffer
 	ipcWriter *ipc.Writer

@@ -33,13 +33,14 @@ import (
 	"github.com/millrace/millrace/worker/attempt"
 )
 
-// initRunner makes the SQL engine and the runner of attempts.
+// initRunner makes the SQL engine, the process pool and the runner of attempts.
 func (a *Agent) initRunner() {
 	c := &a.config
 	a.sqlEngine = sql.NewEngine(a.sqlOptions())
 	if c.PrewarmSQL {
 		a.sqlEngine.Warm()
 	}
+
 	a.processPool = newProcessPool(c.Slots, c.GPUs)
 	uploadCache := uploads.New(a.store, a.tempFolder.Path(), c.TempBytes)
 	uploadCache.OnFull = a.processPool.EvictUploadHolders
@@ -47,16 +48,30 @@ func (a *Agent) initRunner() {
 	a.processPool.uploads = uploadCache
 	a.processPool.memoryBytes = c.MemoryBytes
 	a.processPool.warnOfExitError = a.warnOfProcessExit
+
 	maxCopyBytes := c.TempBytes
 	// Don't limit the copies in `run`, which has no flag to raise the limit.
 	if c.IsSingleUser {
 		maxCopyBytes = 0
 	}
 	a.runner = attempt.NewRunner(attempt.Config{
-		WorkerName: c.Name, Slots: c.Cores, MemoryBytes: c.MemoryBytes, Store: a.store, TempFolder: a.tempFolder, MaxCopyBytes: maxCopyBytes,
-		DataRoots: c.DataRoots, NetworkRules: c.NetworkRules, Uploads: uploadCache, PlanJob: a.planJob, NewStep: a.newWrappedStep,
-		OnProgramOutput: c.OnProgramOutput, AcceptsEditedFiles: c.AcceptsEditedFiles, ShuffleServer: a.shuffleServer, MaxSpillBytes: c.TempBytes,
+		WorkerName:         c.Name,
+		Slots:              c.Cores,
+		MemoryBytes:        c.MemoryBytes,
+		Store:              a.store,
+		TempFolder:         a.tempFolder,
+		MaxCopyBytes:       maxCopyBytes,
+		MaxSpillBytes:      c.TempBytes,
+		DataRoots:          c.DataRoots,
+		NetworkRules:       c.NetworkRules,
+		Uploads:            uploadCache,
+		ShuffleServer:      a.shuffleServer,
+		AcceptsEditedFiles: c.AcceptsEditedFiles,
+		PlanJob:            a.planJob,
+		NewStep:            a.newWrappedStep,
+		OnProgramOutput:    c.OnProgramOutput,
 	})
+
 	// Verify plans on a cluster. `run` normally skips this, because its plans are the user's own.
 	if !c.IsSingleUser || a.verifiesOwnPlans() {
 		a.runner.VerifyLease = a.verifyLease
@@ -73,9 +88,12 @@ func (a *Agent) openSandbox() (err error) {
 	if err := a.inspectPythonEnvs(); err != nil {
 		return err
 	}
-	if a.config.Sandbox == nil || len(a.offeredCommands())+len(a.pythonEnvsByName) == 0 {
+	runsPrograms := len(a.offeredCommands()) > 0 || len(a.pythonEnvsByName) > 0
+	if a.config.Sandbox == nil || !runsPrograms {
 		return nil
 	}
+
+	// Jobs must not be able to tamper with the paths that the sandbox exposes.
 	c := *a.config.Sandbox
 	for _, path := range c.Read {
 		if err := a.config.DataRoots.CheckFixed(path); err != nil {
@@ -86,6 +104,7 @@ func (a *Agent) openSandbox() (err error) {
 		a.log.Warn(box.NoCache, "reason", err)
 		c.Cache = ""
 	}
+
 	c.Programs = a.programPaths()
 	c.CheckUnwritable = a.config.DataRoots.CheckUnwritable
 	c.Roots = a.config.DataRoots.Folders()
@@ -93,6 +112,7 @@ func (a *Agent) openSandbox() (err error) {
 	c.Temp = a.tempFolder.Path()
 	c.TrustedUsers = len(a.config.OnlyForUsers) > 0
 	c.Logger = a.log
+
 	if launchers := a.config.AllowCommands.Launchers(); len(launchers) > 0 {
 		a.log.Warn("some allowed programs can run any other program, so --allow-command does not limit jobs; only the sandbox does", "programs", launchers)
 	}
@@ -105,8 +125,12 @@ const broadcastMemoryDivisor = 16
 
 func (a *Agent) sqlOptions() sql.Options {
 	return sql.Options{
-		TempDir: a.tempFolder.Path(), MaxTempBytes: a.config.TempBytes, SharedBytes: a.config.MemoryBytes / broadcastMemoryDivisor,
-		Roots: a.config.DataRoots, SingleUser: a.config.IsSingleUser, Off: a.config.NoSQL,
+		TempDir:      a.tempFolder.Path(),
+		MaxTempBytes: a.config.TempBytes,
+		SharedBytes:  a.config.MemoryBytes / broadcastMemoryDivisor,
+		Roots:        a.config.DataRoots,
+		SingleUser:   a.config.IsSingleUser,
+		Off:          a.config.NoSQL,
 	}
 }
 
@@ -128,13 +152,14 @@ func (a *Agent) supportedProcessors() []string {
 	return list
 }
 
-// newWrappedStep makes the processor for a step of a plan.
+// newWrappedStep makes the processor for a step of a plan, with all the wrappers that the step needs.
 func (a *Agent) newWrappedStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
 	step = planner.WithCurrentCode(step, job.GetSpec())
 	wrapped, err := a.newBaseStep(job, step)
 	if err != nil {
 		return nil, err
 	}
+
 	wrapped = attempt.WithStepLimits(wrapped, step, job, a.config.Cores)
 	if step.GetSaved() != nil {
 		wrapped = a.savedRecords(job).WithTable(wrapped, step.GetSaved())
@@ -148,6 +173,7 @@ func (a *Agent) newWrappedStep(job *workpb.JobContext, step *workpb.Step) (proce
 	return wrapped, nil
 }
 
+// newBaseStep makes the processor that does a step's actual work.
 func (a *Agent) newBaseStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
 	switch p := step.GetProcessor().(type) {
 	case *workpb.Step_Sql:
@@ -157,8 +183,8 @@ func (a *Agent) newBaseStep(job *workpb.JobContext, step *workpb.Step) (processo
 	case *workpb.Step_Python:
 		return a.newPythonStep(job, step)
 	case *workpb.Step_Unite:
-		if how := p.Unite.GetPrinted(); how != nil {
-			return cmdoutput.Unite(how), nil
+		if printed := p.Unite.GetPrinted(); printed != nil {
+			return cmdoutput.Unite(printed), nil
 		}
 		return python.NewUniteStep(p.Unite), nil
 	case *workpb.Step_Function:
@@ -213,6 +239,7 @@ func (a *Agent) newCommitStep(job *workpb.JobContext, step *workpb.CommitStep) p
 		job.Plan.Bookmark = nil
 	}
 	commit := sink.Bookmarks{Store: a.store, SinkOf: a.jobSink}.Step(job, step)
+
 	// Check the job's input files only in the phase LIST. In other phases, the output may have changed already.
 	if step.GetPhase() != workpb.CommitPhase_COMMIT_PHASE_LIST {
 		return commit
@@ -225,7 +252,7 @@ func (a *Agent) newCommitStep(job *workpb.JobContext, step *workpb.CommitStep) p
 	}
 }
 
-// planJob makes the plan of a job.
+// planJob makes the plan of a job. The planner may try queries on samples of the input.
 func (a *Agent) planJob(ctx context.Context, job *workpb.JobContext, files *uploads.Files, slots int) (*workpb.Plan, error) {
 	deps := a.plannerDeps(files)
 	trial := a.runner.NewTrialAttempt(job)
@@ -242,6 +269,7 @@ func (a *Agent) planJob(ctx context.Context, job *workpb.JobContext, files *uplo
 		defer step.Close()
 		return step.Run(ctx, trial, in, out)
 	}
+
 	plan, err := planner.Plan(ctx, job, deps)
 	if err != nil {
 		return plan, err
@@ -249,8 +277,10 @@ func (a *Agent) planJob(ctx context.Context, job *workpb.JobContext, files *uplo
 	if err := a.checkLocalMemory(job, plan); err != nil {
 		return nil, err
 	}
-	if slices.ContainsFunc(jobspec.Stages(job.GetSpec()), func(s *pb.Stage) bool { return s.GetFunction() != "" }) {
-		plan.Build = buildid.Own()
+
+	runsGoFunction := func(s *pb.Stage) bool { return s.GetFunction() != "" }
+	if slices.ContainsFunc(jobspec.Stages(job.GetSpec()), runsGoFunction) {
+		plan.Build = buildid.Own() // see withBuildMismatchWarning
 	}
 	return plan, nil
 }
@@ -261,6 +291,7 @@ func (a *Agent) checkLocalMemory(job *workpb.JobContext, plan *workpb.Plan) erro
 	if !a.config.IsSingleUser || a.config.SSHHostCount > 0 {
 		return nil
 	}
+
 	usable := needs.UsableMemory(a.config.MemoryBytes, job.GetSpec().GetLimits())
 	for _, stage := range plan.GetStages() {
 		if needed := needs.Of(stage).MemoryBytes; needed > usable {
@@ -271,13 +302,30 @@ func (a *Agent) checkLocalMemory(job *workpb.JobContext, plan *workpb.Plan) erro
 	return nil
 }
 
+// plannerDeps returns what the planner needs from this worker. files holds the job's uploads, and may be nil.
 func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 	deps := planner.Deps{
-		Functions: a.config.Functions, Threads: a.config.Cores, Queries: a.sqlEngine.Planner, Derived: &a.queryPlanCache, Force: a.config.PlannerOverrides,
-		Warm: a.sqlEngine.Warm, Roots: a.config.DataRoots, Network: a.config.NetworkRules, Uploads: files, ForHosts: a.config.SSHHostCount > 0,
-		Resumable: a.config.IsResumable, Begin: a.sampleStreamStart, Store: a.store, OwnFolders: a.config.OwnStoreFolders,
-		EarlierStream: stream.Earlier, IsAsync: a.detectAsyncFunction, DryRun: a.config.Console.isDryRun(),
-		TempDir: a.tempFolder.Path(), TempBytes: a.config.TempBytes, NoSQL: a.config.NoSQL,
+		Functions:  a.config.Functions,
+		Threads:    a.config.Cores,
+		Force:      a.config.PlannerOverrides,
+		Roots:      a.config.DataRoots,
+		Network:    a.config.NetworkRules,
+		ForHosts:   a.config.SSHHostCount > 0,
+		Resumable:  a.config.IsResumable,
+		OwnFolders: a.config.OwnStoreFolders,
+		DryRun:     a.config.Console.isDryRun(),
+		TempBytes:  a.config.TempBytes,
+		NoSQL:      a.config.NoSQL,
+
+		Uploads:       files,
+		Store:         a.store,
+		TempDir:       a.tempFolder.Path(),
+		Queries:       a.sqlEngine.Planner,
+		Warm:          a.sqlEngine.Warm,
+		Derived:       &a.queryPlanCache,
+		Begin:         a.sampleStreamStart,
+		EarlierStream: stream.Earlier,
+		IsAsync:       a.detectAsyncFunction,
 	}
 	if a.config.IsSingleUser {
 		deps.Imports = func(path string) []string { return outline.LocalImports(path, ".") }

@@ -12,14 +12,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A coordinator can declare its store private, which means that workers must reach it only through the coordinator,
+// where their access is checked. To detect a setup that defeats this, a worker tries to read the coordinator's probe,
+// a test object in the store, and must fail. The check only finds mistakes, because a hostile worker can lie.
+
 // privacyCheckWaitLimit is how long the first session waits while the worker checks that it can't read a private store.
 // With a bucket or a stuck mount, the check can take longer; it then continues in the background.
 const privacyCheckWaitLimit = time.Second
 
 var errPrivateStoreReadable = errors.New("this worker can read the coordinator's private store")
 
-// privateStoreCheck holds the state of enforceStorePrivacy, which verifies that the worker can't read a private store. That
-// check only finds mistakes in a cluster's setup, because a hostile worker can lie.
+// privateStoreCheck holds the state of enforceStorePrivacy.
 type privateStoreCheck struct {
 	lastCheckedProbe atomic.Value // the name of the probe object that was checked last
 	isReadable       atomic.Bool
@@ -35,17 +38,19 @@ func (a *Agent) enforceStorePrivacy(ctx context.Context, attached *workpb.Attach
 	if previousProbe == probe {
 		return nil
 	}
-	wait, done := context.WithTimeout(ctx, privacyCheckWaitLimit)
+
+	checkCtx, finishCheck := context.WithTimeout(ctx, privacyCheckWaitLimit)
 	go func() {
-		defer done()
+		defer finishCheck()
 		if a.canReadProbe(attached.GetStoreAddress(), probe) {
 			a.privateStoreCheck.isReadable.Store(true)
 			a.runLocked(a.closeLink)
 		}
 	}()
 	if previousProbe == nil { // wait only for the first check, so that a failover isn't delayed
-		<-wait.Done()
+		<-checkCtx.Done()
 	}
+
 	if a.privateStoreCheck.isReadable.Load() {
 		return errPrivateStoreReadable
 	}
@@ -59,6 +64,7 @@ func (a *Agent) canReadProbe(address, probe string) bool {
 		content, err := os.ReadFile(filepath.Join(address, probe))
 		return err == nil && string(content) == probe
 	}
+
 	if a.config.OpenStore == nil {
 		return false
 	}

@@ -29,68 +29,83 @@ import (
 type storeRouter struct {
 	directStore       atomic.Pointer[remote.Fallback] // nil while calls go through the coordinator
 	coordinatorStore  *remote.Client
-	dataLink          *remote.Link // carries the calls of remote, and the streams that the coordinator relays
+	dataLink          *remote.Link // carries the calls of coordinatorStore, and the streams that the coordinator relays
 	isStoreOffMachine atomic.Bool  // the coordinator is on another machine, or its store is a bucket
-	// isDirectUnavailable means that calls go through the coordinator because direct access is disabled or its probe has failed. It is
-	// false while the first search for the store is still running.
+	// isDirectUnavailable means that calls go through the coordinator because direct access is disabled or its probe
+	// has failed. It is false while the first search for the store is still running.
 	isDirectUnavailable atomic.Bool
 	// coordinatorLinkKind is the network link to the coordinator. On a host of run --ssh, it leads to the user's
 	// machine.
 	coordinatorLinkKind linkwait.Link
 
 	// The agent's mutex guards the fields below.
-	storesByAddress   map[string]store.Store // the stores that were opened directly, by address
+	storesByAddress   map[string]store.Store // the stores that were opened directly
 	probeObjectName   string                 // the name of the current coordinator's probe; see checkStoreHasProbe
 	cancelStoreSearch context.CancelFunc     // ends the retries of runStoreSearch
 }
 
 func (a *Agent) newStoreRouter() *storeRouter {
-	router := &storeRouter{coordinatorLinkKind: linkwait.Coordinator, storesByAddress: map[string]store.Store{}, cancelStoreSearch: func() {}}
+	router := &storeRouter{
+		coordinatorLinkKind: linkwait.Coordinator,
+		storesByAddress:     map[string]store.Store{},
+		cancelStoreSearch:   func() {},
+	}
+	if a.config.DataRoots.Origin() != nil {
+		router.coordinatorLinkKind = linkwait.Origin
+	}
+
 	router.dataLink = &remote.Link{Dial: a.config.DialLeader, GaveUp: func(ctx context.Context, err error) {
 		a.log.Warn("a transfer was given up", "error", err)
-		// Tell the attempt directly, because a decoder or the user's code could mistake the error for a bad record.
+		// Notify the attempt directly, because a decoder or the user's code could mistake the error for a bad record.
 		_ = source.ReportFailure(ctx, err)
 	}}
 	if router.dataLink.Dial == nil {
 		router.dataLink.Dial = a.config.Dial
 	}
 	router.coordinatorStore = remote.New(a.tempFolder.Path(), router.dataLink)
-	if a.config.DataRoots.Origin() != nil {
-		router.coordinatorLinkKind = linkwait.Origin
-	}
 	return router
 }
 
-// connectStore connects to the store of a coordinator that has accepted the worker. At first, all store calls go
-// through the coordinator. They become direct once runStoreSearch has read the coordinator's probe, a test object that
-// identifies the store.
+// connectStore routes store calls to a coordinator that has accepted the worker, and starts the search for direct
+// access.
 func (a *Agent) connectStore(coordinator string, isOffMachine bool, attached *workpb.Attached) {
 	if a.storeRouter == nil {
 		return
 	}
 	router := a.storeRouter
 	router.dataLink.Attach(remote.Leader{Address: coordinator, Log: string(attached.GetLogName()), Term: attached.GetTerm()})
-	router.isStoreOffMachine.Store(isOffMachine || a.config.DataRoots.Origin() != nil || location.IsURL(attached.GetStoreAddress()))
+	isBucket := location.IsURL(attached.GetStoreAddress())
+	isSSHHost := a.config.DataRoots.Origin() != nil
+	router.isStoreOffMachine.Store(isOffMachine || isSSHHost || isBucket)
 	a.startStoreSearch(attached, attached.GetStoreProbe())
 }
 
-// startStoreSearch starts looking for a coordinator's probe, the test object that identifies its store. It does nothing if
+// startStoreSearch starts looking for the probe with the given name. It does nothing if
 // the worker has already found that probe. The name is empty until the coordinator has created the object.
 func (a *Agent) startStoreSearch(attached *workpb.Attached, probe string) {
 	router := a.storeRouter
-	if router == nil || router.probeObjectName == probe && router.directStore.Load() != nil {
+	if router == nil {
 		return
 	}
+	if router.probeObjectName == probe && router.directStore.Load() != nil {
+		return
+	}
+
 	router.probeObjectName = probe
 	router.directStore.Store(nil)
 	router.cancelStoreSearch()
 	if a.config.OpenStore == nil || attached.GetIsStorePrivate() {
 		router.isDirectUnavailable.Store(true)
-	} else if probe != "" {
-		var searchCtx context.Context
-		searchCtx, router.cancelStoreSearch = context.WithCancel(a.ctx)
-		go a.runStoreSearch(searchCtx, attached.GetStoreAddress(), router.probeObjectName, router.storesByAddress[attached.GetStoreAddress()])
+		return
 	}
+	if probe == "" {
+		return
+	}
+
+	searchCtx, cancel := context.WithCancel(a.ctx)
+	router.cancelStoreSearch = cancel
+	address := attached.GetStoreAddress()
+	go a.runStoreSearch(searchCtx, address, probe, router.storesByAddress[address])
 }
 
 // isPeerOnOtherMachine reports whether a connection leaves this machine.
@@ -103,42 +118,58 @@ func isPeerOnOtherMachine(p *peer.Peer) bool {
 	return !to.IP.IsLoopback() && !to.IP.Equal(from.IP)
 }
 
-// runStoreSearch tries once a minute to access the coordinator's store directly, whenever the worker lacks direct
-// access, until the context search ends. The agent doesn't wait for runStoreSearch at exit, because a file system may hang.
+// storeSearchInterval is the pause between two tries to access the store directly.
+const storeSearchInterval = time.Minute
+
+// runStoreSearch tries to access the coordinator's store directly, whenever the worker lacks direct access, until
+// searchCtx ends. opened is the store if an earlier search has opened it, and otherwise nil. The agent doesn't wait for
+// runStoreSearch at exit, because a file system may hang.
 func (a *Agent) runStoreSearch(searchCtx context.Context, address, probe string, opened store.Store) {
-	for level := slog.LevelInfo; ; level = slog.LevelDebug {
-		err := checkFolderHasProbe(address, probe)
-		if err == nil && level == slog.LevelInfo && a.isInDataRoot(address) {
+	isFirstTry := true
+	// checkDirectAccess opens the store if necessary. The store stays open for later tries, even if a check fails.
+	checkDirectAccess := func() (err error) {
+		if err := checkFolderHasProbe(address, probe); err != nil {
+			return err
+		}
+		if isFirstTry && a.isInDataRoot(address) {
 			a.log.Warn("the coordinator's store is in a data folder, where every job can read the results of other jobs: move it", "store", address)
 		}
-		if err == nil && opened == nil {
+		if opened == nil {
 			opened, err = a.config.OpenStore(a.ctx, address)
 			if opened != nil {
 				a.runLocked(func() { a.storeRouter.storesByAddress[address] = opened })
 			}
+			if err != nil {
+				return err
+			}
 		}
-		if err == nil {
-			err = checkStoreHasProbe(a.ctx, opened, probe)
+		if err := checkStoreHasProbe(a.ctx, opened, probe); err != nil {
+			return err
 		}
-		if err == nil {
-			err = checkStoreWritable(a.ctx, opened, probe+"-"+a.config.Name)
-		}
-		if err == nil {
-			a.useDirectStoreUntilFailure(searchCtx, opened)
-		} else {
+		return checkStoreWritable(a.ctx, opened, probe+"-"+a.config.Name)
+	}
+
+	logLevel := slog.LevelInfo
+	for {
+		if err := checkDirectAccess(); err != nil {
 			a.storeRouter.isDirectUnavailable.Store(true)
-			a.log.Log(a.ctx, level, "outputs go through the coordinator", "store", address, "reason", err)
+			a.log.Log(a.ctx, logLevel, "outputs go through the coordinator", "store", address, "reason", err)
+		} else {
+			a.useDirectStoreUntilFailure(searchCtx, opened)
 		}
+		isFirstTry = false
+		logLevel = slog.LevelDebug
+
 		select {
-		case <-time.After(time.Minute):
+		case <-time.After(storeSearchInterval):
 		case <-searchCtx.Done():
 			return
 		}
 	}
 }
 
-// useDirectStoreUntilFailure switches the worker to direct access, and returns when a call has failed or the search ends.
-// After a failure, new calls go through the coordinator.
+// useDirectStoreUntilFailure switches the worker to direct access, and returns when a call has failed or the search
+// ends. After a failure, new calls go through the coordinator.
 func (a *Agent) useDirectStoreUntilFailure(searchCtx context.Context, opened store.Store) {
 	directCtx, stop := context.WithCancel(searchCtx)
 	defer stop()
@@ -202,13 +233,18 @@ func checkStoreHasProbe(ctx context.Context, s store.Store, probe string) error 
 		return err
 	}
 	defer object.Close()
+
 	content, err := io.ReadAll(object)
-	if err == nil && string(content) != probe {
-		err = fmt.Errorf("%s differs from what the coordinator wrote", probe)
+	if err != nil {
+		return err
 	}
-	return err
+	if string(content) != probe {
+		return fmt.Errorf("%s differs from what the coordinator wrote", probe)
+	}
+	return nil
 }
 
+// activeStore returns the store that new calls should use.
 func (s *storeRouter) activeStore() store.Store {
 	if direct := s.directStore.Load(); direct != nil {
 		return direct
@@ -233,11 +269,12 @@ func (s *storeRouter) activeLinkKind() linkwait.Link {
 // Create makes an object.
 func (s *storeRouter) Create(ctx context.Context, name string, content io.Reader) error {
 	if s.CrossesNetwork() {
-		defer linkwait.On(ctx, s.activeLinkKind())()
+		stopWaiting := linkwait.On(ctx, s.activeLinkKind())
+		defer stopWaiting()
 	}
 	err := s.activeStore().Create(ctx, name, content)
 	if errors.Is(err, remote.ErrOutputLost) {
-		// Tell the attempt directly, because the step that writes the output may replace the error with its own.
+		// Notify the attempt directly, because the step that writes the output may replace the error with its own.
 		return source.ReportFailure(ctx, err)
 	}
 	return err
@@ -248,7 +285,9 @@ func (s *storeRouter) Read(ctx context.Context, name string, offset, length int6
 	if !s.CrossesNetwork() {
 		return s.activeStore().Read(ctx, name, offset, length)
 	}
-	defer linkwait.On(ctx, s.activeLinkKind())()
+
+	stopWaiting := linkwait.On(ctx, s.activeLinkKind())
+	defer stopWaiting()
 	object, err := s.activeStore().Read(ctx, name, offset, length)
 	if err != nil {
 		return nil, err

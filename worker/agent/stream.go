@@ -23,6 +23,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// The engine's stream package has no access to the worker's configuration or its session. This file supplies what a
+// stream needs from the worker: the source, the sink, the steps, and the connections between driver and executors.
+
 // Console is the standard input and output of the process that runs a job.
 type Console struct {
 	Stdin   *sources.Pipe
@@ -47,12 +50,21 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 	options.Idle = stream.Instances
 	// The engine needs no Close, because closing its steps frees all its resources.
 	engine := sql.NewEngine(options)
+
 	console := cmp.Or(a.config.Console, &Console{})
 	acceptsInputs := job.GetWriterId() != "" || slices.Contains(job.GetSpec().GetIfChanged(), pb.IfChanged_IF_CHANGED_KEEP)
+
 	return stream.New(step, job, stream.Deps{
-		Stop: console.StopStream, Draining: a.drainCtx.Done(), DryRun: console.DryRun, Store: a.store, Roots: a.config.DataRoots,
-		TempDir: a.tempFolder.Path(), TempBytes: a.config.TempBytes, Every: job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),
+		Stop:        console.StopStream,
+		Draining:    a.drainCtx.Done(),
+		DryRun:      console.DryRun,
+		Store:       a.store,
+		Roots:       a.config.DataRoots,
+		TempDir:     a.tempFolder.Path(),
+		TempBytes:   a.config.TempBytes,
+		Every:       job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),
 		MemoryBytes: needs.UsableMemory(a.config.MemoryBytes, job.GetSpec().GetLimits()),
+
 		Make: func(step *workpb.Step) (processor.Step, error) {
 			if step.GetSql() != nil {
 				return a.newQueryStep(engine, job, step.GetSql())
@@ -86,6 +98,7 @@ func (a *Agent) openStreamSource(ctx context.Context, spec *pb.Source, acceptsIn
 		}
 		return a.config.Console.Stdin, nil
 	}
+
 	opened, _, err := connector.Env{Roots: a.config.DataRoots, Network: a.config.NetworkRules}.Open(ctx, spec)
 	if err != nil {
 		return nil, err
@@ -108,12 +121,11 @@ func (a *Agent) jobSink(job *workpb.JobContext) sink.Sink {
 
 // streamSink returns a stream's sink.
 func (a *Agent) streamSink(job *workpb.JobContext) (sink.Sink, error) {
-	c, to := a.config.Console, a.jobSink(job)
-	if to != nil {
-		return to, nil
+	if jobSink := a.jobSink(job); jobSink != nil {
+		return jobSink, nil
 	}
-	if c != nil && c.Results != nil {
-		return c.Results, nil
+	if console := a.config.Console; console != nil && console.Results != nil {
+		return console.Results, nil
 	}
 	if err := rpc.RequireSink(job.GetSpec()); err != nil {
 		return nil, processor.Fatal("%v", err)
@@ -127,33 +139,37 @@ const firstRecordWarningDelay = 2 * time.Second
 // sampleStreamStart finds a stream's start positions, and writes a sample of its first records to a file.
 func (a *Agent) sampleStreamStart(ctx context.Context, spec *pb.JobSpec) (*planner.Beginning, error) {
 	start := &planner.Beginning{}
-	input, err := a.openStreamSource(ctx, spec.GetSource(), false)
+	const acceptsInputs = false
+	input, err := a.openStreamSource(ctx, spec.GetSource(), acceptsInputs)
 	if err != nil {
 		return nil, err
 	}
+
 	if since := spec.GetSource().GetSince(); since != nil {
 		start.Since = jobspec.SinceTime(since, time.Now())
 		start.Positions, err = input.Since(ctx, start.Since)
+		if err != nil {
+			return nil, err
+		}
 		// A backfill reads files and then topics. The option since applies only to the topics, so it must not
 		// filter the files.
 		if _, isBackfill := input.(*sources.Backfill); isBackfill {
 			start.Since = time.Time{}
 		}
 	}
-	if err != nil {
-		return nil, err
-	}
+
 	warnTimer := time.AfterFunc(firstRecordWarningDelay, func() { a.log.Warn("waiting for the first input record") })
 	text, name, err := input.Sample(ctx)
 	warnTimer.Stop()
-	start.Sample = text
 	if err != nil {
 		return nil, err
 	}
+
 	folder, err := os.MkdirTemp(a.tempFolder.Path(), "sample-")
 	if err != nil {
 		return nil, err
 	}
+	start.Sample = text
 	start.Name = cmp.Or(name, "the input")
 	_, unpacked := jobspec.CompressionOf(name)
 	start.Path = filepath.Join(folder, "start"+filepath.Ext(unpacked))

@@ -16,6 +16,11 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
+// A stream has one driver, which reads its input, and executors on any worker, which run its stateless steps. Each
+// executor needs a connection to the driver: the driver calls acceptExecutor, and the executor calls dialDriver. If
+// both are on this worker, they are joined by an in-memory pipe. Otherwise both call the coordinator's relay, which
+// forwards the bytes between them.
+
 const (
 	// driverPollInterval is the pause between two checks for whether a stream's driver has a lease on this worker.
 	driverPollInterval = 10 * time.Millisecond
@@ -28,9 +33,12 @@ const (
 // worker.
 func (a *Agent) acceptExecutor(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
 	for ctx.Err() == nil {
-		if driver := a.prepareLocalDriver(job); driver == nil {
+		driver := a.prepareLocalDriver(job)
+		if driver == nil {
 			sleepUnlessCancelled(ctx, driverPollInterval)
-		} else if conn := a.acceptExecutorDuringLease(ctx, driver); conn != nil {
+			continue
+		}
+		if conn := a.acceptExecutorDuringLease(ctx, driver); conn != nil {
 			return conn, nil
 		}
 	}
@@ -41,15 +49,18 @@ func (a *Agent) acceptExecutor(ctx context.Context, job uint64) (io.ReadWriteClo
 func (a *Agent) acceptExecutorDuringLease(ctx context.Context, driver *activeAttempt) (conn io.ReadWriteCloser) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	relayed := make(chan io.ReadWriteCloser)
 	go func() {
 		for a.storeRouter != nil && ctx.Err() == nil {
-			if conn, _ := a.connectViaRelay(ctx, a.runner.LeaseProof(driver.lease)); conn != nil {
+			conn, _ := a.connectViaRelay(ctx, a.runner.LeaseProof(driver.lease)) // it logs the error, and pauses
+			if conn != nil {
 				handConnToDriver(ctx, conn, relayed, nil)
 				return
 			}
 		}
 	}()
+
 	select {
 	case conn = <-driver.executorConns:
 	case conn = <-relayed:
@@ -63,16 +74,20 @@ func (a *Agent) acceptExecutorDuringLease(ctx context.Context, driver *activeAtt
 // the coordinator is given up.
 func (a *Agent) dialDriver(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
 	for ctx.Err() == nil {
-		switch driver := a.prepareLocalDriver(job); {
+		driver := a.prepareLocalDriver(job)
+		switch {
 		case driver != nil:
-			if near, far := net.Pipe(); handConnToDriver(ctx, far, driver.executorConns, driver.ctx.Done()) {
+			near, far := net.Pipe()
+			accepted := handConnToDriver(ctx, far, driver.executorConns, driver.ctx.Done())
+			if accepted {
 				return near, nil
 			}
-		// The coordinator is in this process, so the driver can only run on this worker. Wait for it.
 		case a.storeRouter == nil:
+			// The coordinator is in this process, so the driver can only run on this worker. Wait for it.
 			sleepUnlessCancelled(ctx, driverPollInterval)
 		default:
-			if conn, err := a.connectViaRelay(ctx, remote.LeaseOf(ctx)); err == nil || errors.Is(err, remote.ErrTransferAbandoned) {
+			conn, err := a.connectViaRelay(ctx, remote.LeaseOf(ctx))
+			if err == nil || errors.Is(err, remote.ErrTransferAbandoned) {
 				return conn, err
 			}
 		}
@@ -80,13 +95,14 @@ func (a *Agent) dialDriver(ctx context.Context, job uint64) (io.ReadWriteCloser,
 	return nil, context.Cause(ctx)
 }
 
-// prepareLocalDriver returns the attempt that runs a job's driver on this worker, or nil.
+// prepareLocalDriver returns the attempt that runs a job's driver on this worker, or nil. It creates the attempt's
+// executorConns if necessary.
 func (a *Agent) prepareLocalDriver(job uint64) *activeAttempt {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, active := range a.attemptsByFence {
-		drives := active.lease.GetRange().GetJob() == job && active.lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS
-		if drives && active.ctx.Err() == nil {
+		isDriver := active.lease.GetRange().GetJob() == job && active.lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS
+		if isDriver && active.ctx.Err() == nil {
 			if active.executorConns == nil {
 				active.executorConns = make(chan io.ReadWriteCloser)
 			}
@@ -96,27 +112,29 @@ func (a *Agent) prepareLocalDriver(job uint64) *activeAttempt {
 	return nil
 }
 
-// connectViaRelay waits until the coordinator connects a driver with an executor. After a failure it pauses, and returns
-// the error. The call uses the data connection, so it doesn't delay heartbeats.
+// connectViaRelay waits until the coordinator connects a driver with an executor. After a failure it pauses, and
+// returns the error. The call uses the data connection, so it doesn't delay heartbeats.
 func (a *Agent) connectViaRelay(ctx context.Context, lease *workpb.LeaseProof) (conn io.ReadWriteCloser, err error) {
 	err = a.storeRouter.dataLink.Retry(ctx, func(coordinator grpc.ClientConnInterface) (err error) {
 		conn, err = relay.Connect(ctx, coordinator, lease)
 		return err
 	})
-	if err != nil && ctx.Err() == nil {
-		log := a.log.Debug
-		// Warn only about this error. Other failures are transient, or the session reports them.
-		if api.CodeOf(err) == api.Full {
-			log = a.log.Warn
-		}
-		log("a stream's driver and executor could not be connected", "job", lease.GetRange().GetJob(), "error", err)
-		sleepUnlessCancelled(ctx, relayRetryDelay)
+	if err == nil || ctx.Err() != nil {
+		return conn, err
 	}
+
+	log := a.log.Debug
+	// Warn only about this error. Other failures are transient, or the session reports them.
+	if api.CodeOf(err) == api.Full {
+		log = a.log.Warn
+	}
+	log("a stream's driver and executor could not be connected", "job", lease.GetRange().GetJob(), "error", err)
+	sleepUnlessCancelled(ctx, relayRetryDelay)
 	return conn, err
 }
 
-// handConnToDriver hands a connection to a driver, and reports whether the driver took it. If the channel gone is closed or
-// ctx ends first, offer closes the connection.
+// handConnToDriver hands a connection to a driver, and reports whether the driver took it. If driverDone is closed or
+// ctx ends first, it closes the connection.
 func handConnToDriver(ctx context.Context, conn io.ReadWriteCloser, driver chan<- io.ReadWriteCloser, driverDone <-chan struct{}) bool {
 	select {
 	case driver <- conn:

@@ -11,8 +11,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// verifyLease checks a lease's steps and files against the job's spec. The check is needed because the steps and files
-// come from the worker that planned the job, which this worker doesn't trust.
+// A job's plan comes from whichever worker planned the job, and this worker doesn't trust that worker. Before it runs
+// a lease, it therefore checks the plan's steps and files against the spec that the user submitted. The steps are
+// part of the job's context, so their check is cached; the files are checked for every lease.
+
+// verifyLease checks a lease's steps and files against the job's spec.
 func (a *Agent) verifyLease(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) error {
 	if err := a.checkServesUser(job); err != nil {
 		return err
@@ -21,13 +24,15 @@ func (a *Agent) verifyLease(ctx context.Context, lease *workpb.Lease, job *workp
 	if err != nil {
 		return err
 	}
-	uploaded := len(a.runner.Uploads.Of(ctx, job).Inputs()) > 0
+
+	hasUploadedInputs := len(a.runner.Uploads.Of(ctx, job).Inputs()) > 0
 	for _, split := range lease.GetSplits() {
 		// An uploaded file needs no check. Its path is only looked up among the uploads, and is never opened.
-		if uploaded && !source.IsObject(source.Stored(split.GetSource())) {
+		if hasUploadedInputs && !source.IsObject(source.Stored(split.GetSource())) {
 			continue
 		}
-		if err := planner.VerifyFragment(ctx, split.GetSource(), scope, "the job's source", planner.Deps{Roots: a.config.DataRoots, Network: a.config.NetworkRules}); err != nil {
+		deps := planner.Deps{Roots: a.config.DataRoots, Network: a.config.NetworkRules}
+		if err := planner.VerifyFragment(ctx, split.GetSource(), scope, "the job's source", deps); err != nil {
 			return err
 		}
 	}
@@ -49,8 +54,8 @@ type verifiedContext struct {
 	scope  *source.Scope
 }
 
-// maxVerifiedContextsPerJob is how many verified contexts are cached for each job. One isn't enough, because each stage of a
-// pipeline has its own context, and their leases alternate.
+// maxVerifiedContextsPerJob is how many verified contexts are cached for each job. One isn't enough, because each stage
+// of a pipeline has its own context, and their leases alternate.
 const maxVerifiedContextsPerJob = 16
 
 // verifyJobContext checks a job's context against the job's spec, unless the context was checked recently. It returns
@@ -63,6 +68,7 @@ func (a *Agent) verifyJobContext(ctx context.Context, job *workpb.JobContext) (*
 			return v.scope, nil
 		}
 	}
+
 	deps := planner.Deps{
 		Roots:   a.config.DataRoots,
 		Network: a.config.NetworkRules,
@@ -75,8 +81,12 @@ func (a *Agent) verifyJobContext(ctx context.Context, job *workpb.JobContext) (*
 	}
 	scanned, _ := protocol.Scanned(job)
 	scope, err := source.ScopeOf(scanned)
-	if err == nil {
-		a.verifiedContextsByJob.Store(job.GetJob(), append([]verifiedContext{{job.GetDigest(), scope}}, latest[:min(len(latest), maxVerifiedContextsPerJob-1)]...))
+	if err != nil {
+		return nil, err
 	}
-	return scope, err
+
+	verified := verifiedContext{digest: job.GetDigest(), scope: scope}
+	kept := latest[:min(len(latest), maxVerifiedContextsPerJob-1)]
+	a.verifiedContextsByJob.Store(job.GetJob(), append([]verifiedContext{verified}, kept...))
+	return scope, nil
 }

@@ -5,17 +5,13 @@ import (
 	"context"
 	"errors"
 	"io"
-	"runtime"
-	"slices"
+	"net"
 	"sync"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/peer"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -141,113 +137,6 @@ func (a *Agent) readResponses(ctx context.Context, l *sessionLink, stream workpb
 	}
 }
 
-// writeRequests sends the queued messages until the link ends.
-func (l *sessionLink) writeRequests(ctx context.Context, stream workpb.WorkerService_SessionClient) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-l.wakeWriter:
-		}
-
-		// Yield first, so that other goroutines can add to the message.
-		runtime.Gosched()
-		for {
-			next := l.takeNextRequest()
-			if next == nil {
-				break
-			}
-			if err := sendInChunks(stream, next); err != nil {
-				l.cancel()
-				return err
-			}
-		}
-	}
-}
-
-// maxRequestChunkBytes is the maximum size of a message to the coordinator. Leases are renewed only when a message
-// arrives, so each message must cross a slow link within a few seconds.
-const maxRequestChunkBytes = 32 << 10
-
-// sendInChunks sends a request, in chunks if it is too large for one message.
-func sendInChunks(stream workpb.WorkerService_SessionClient, request *workpb.SessionRequest) error {
-	// The cached sizes are valid, because each outcome was measured when its attempt ended.
-	size := proto.MarshalOptions{UseCachedSize: true}.Size(request)
-	if size <= maxRequestChunkBytes {
-		return stream.Send(request)
-	}
-
-	rest, err := proto.Marshal(request)
-	if err != nil {
-		return err
-	}
-	for len(rest) > 0 {
-		n := min(len(rest), maxRequestChunkBytes)
-		if err := stream.Send(&workpb.SessionRequest{Chunk: rest[:n], IsLastChunk: n == len(rest)}); err != nil {
-			return err
-		}
-		rest = rest[n:]
-	}
-	return nil
-}
-
-// maxOutcomeBytesPerRequest is the approximate size limit for the outcomes in one request. It limits how long a
-// heartbeat waits behind outcomes.
-const maxOutcomeBytesPerRequest = 512 << 10
-
-// takeNextRequest removes and returns the next message; nil if nothing is queued.
-func (l *sessionLink) takeNextRequest() *workpb.SessionRequest {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-
-	next := l.unsentRequest
-	if isEmptyRequest(next) {
-		return nil
-	}
-	l.unsentRequest = &workpb.SessionRequest{}
-	if l.unsentOutcomeBytes <= maxOutcomeBytesPerRequest {
-		l.unsentOutcomeBytes = 0
-		return next
-	}
-
-	// Send only the first outcomes, and leave the others for the next request.
-	count, bytes := 0, 0
-	for count < len(next.Outcomes) && bytes < maxOutcomeBytesPerRequest {
-		bytes += proto.Size(next.Outcomes[count])
-		count++
-	}
-	l.unsentRequest.Outcomes = next.Outcomes[count:]
-	next.Outcomes = next.Outcomes[:count]
-	l.unsentOutcomeBytes -= int64(bytes)
-	return next
-}
-
-func isEmptyRequest(r *workpb.SessionRequest) bool {
-	listItems := len(r.Outcomes) + len(r.PermitRequests) + len(r.MigratedJobs) + len(r.LogFlushedJobs)
-	return listItems == 0 && r.Attach == nil && r.Credit == nil && r.Heartbeat == nil && !r.IsDraining
-}
-
-// addToUnsentRequest calls add to extend the unsent request, which the next flush sends. The caller holds the agent's
-// mutex.
-func (l *sessionLink) addToUnsentRequest(add func(*workpb.SessionRequest)) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	add(l.unsentRequest)
-	l.needsFlush = true
-}
-
-// flush wakes the writer if something was queued. The receiver may be nil.
-func (l *sessionLink) flush() {
-	if l == nil || !l.needsFlush {
-		return
-	}
-	l.needsFlush = false
-	select {
-	case l.wakeWriter <- struct{}{}:
-	default:
-	}
-}
-
 // handleResponse handles a message from the coordinator.
 func (a *Agent) handleResponse(l *sessionLink, response *workpb.SessionResponse) {
 	if l != a.link {
@@ -295,75 +184,12 @@ func (a *Agent) handleAttached(attached *workpb.Attached) {
 	a.connectStore(a.link.remoteAddress, a.link.isOffMachine, attached)
 }
 
-// disconnectInfo records why the last session ended. It is reset when the worker attaches again.
-type disconnectInfo struct {
-	err                *api.Error
-	loggedMessages     []string // the messages that were logged since logWindowStartedAt
-	logWindowStartedAt time.Time
-}
-
-// logRepeatInterval is the minimum time between two log lines about the same problem.
-const logRepeatInterval = 30 * time.Second
-
-// maxDisconnectLogLines is the maximum number of log lines about lost sessions within logRepeatInterval. Dropping
-// duplicates isn't enough, because the messages may differ only by a port number.
-const maxDisconnectLogLines = 5
-
-// handleLinkBroken handles the end of a session. It does nothing if the worker has already started a newer session.
-func (a *Agent) handleLinkBroken(l *sessionLink, err error) {
-	if l != a.link {
-		return
+// isPeerOnOtherMachine reports whether a connection leaves this machine.
+func isPeerOnOtherMachine(p *peer.Peer) bool {
+	to, _ := p.Addr.(*net.TCPAddr)
+	from, _ := p.LocalAddr.(*net.TCPAddr)
+	if to == nil || from == nil {
+		return p.Addr.Network() == "ssh"
 	}
-	if err == nil {
-		err = rpc.Errorf(api.Unavailable, "the coordinator has ended the session")
-	}
-
-	a.lastDisconnect.err = api.AsError(err)
-	reason := classifyLinkError(a.lastDisconnect.err)
-	if leader := a.lastDisconnect.err.Leader; leader != "" {
-		a.config.AttachPolicy.RecordRedirect(l.remoteAddress, leader)
-	}
-	a.logDisconnect(l, reason)
-	a.stepSession(session.LinkBroken{Session: l.sessionNumber, Reason: reason})
-}
-
-// logDisconnect logs the error in a.lastDisconnect, unless it is a redirect or would flood the log.
-func (a *Agent) logDisconnect(l *sessionLink, reason session.BreakReason) {
-	last := &a.lastDisconnect
-	if time.Since(last.logWindowStartedAt) >= logRepeatInterval {
-		last.loggedMessages = nil
-		last.logWindowStartedAt = time.Now()
-	}
-
-	message := last.err.Message
-	isRepeat := slices.Contains(last.loggedMessages, message)
-	isOverLimit := reason == session.BreakTransient && len(last.loggedMessages) >= maxDisconnectLogLines
-	if reason == session.BreakRedirected || isRepeat || isOverLimit {
-		return
-	}
-	last.loggedMessages = append(last.loggedMessages, message)
-
-	log := a.log.With("session", uint64(l.sessionNumber), "error", message)
-	switch reason {
-	case session.BreakRefusedTemporarily:
-		log.Warn("the coordinator refuses the worker; retrying for a limited time", "for", session.RefusalRetryTimeout)
-	case session.BreakRefusedPermanently:
-		log.Warn("the coordinator refuses the worker; exiting")
-	default:
-		log.Info("no session")
-	}
-}
-
-// classifyLinkError classifies the error that ended a session. A name conflict is temporary, because the other worker
-// may exit. An incompatible version or a wrong certificate is permanent.
-func classifyLinkError(err *api.Error) session.BreakReason {
-	switch {
-	case err.Code == api.NotLeader && err.Leader != "":
-		return session.BreakRedirected
-	case err.Code == api.Invalid, err.Code == api.Forbidden:
-		return session.BreakRefusedPermanently
-	case err.Code == api.Conflict:
-		return session.BreakRefusedTemporarily
-	}
-	return session.BreakTransient
+	return !to.IP.IsLoopback() && !to.IP.Equal(from.IP)
 }

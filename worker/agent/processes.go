@@ -7,7 +7,6 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/base/awake"
 	"github.com/millrace/millrace/internal/contract/advice"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/needs"
@@ -15,10 +14,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
-
-// staleProcessIdleTime is how long a process must be idle before the pool ends it to free memory for another job's
-// batch.
-const staleProcessIdleTime = 30 * time.Second
 
 // processPool manages the processes of programs and Python functions, and keeps them within the worker's slots and
 // GPUs. A batch reuses an idle process that runs the same step on the same GPUs. To make room for a new process,
@@ -174,163 +169,8 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	return err
 }
 
-// acquireProcess returns a process for an attempt. It prefers one of the step's own, then one that another step
-// keeps warm, and otherwise makes room for a new process.
-//
-// If a GPU is full, acquireProcess waits. That can happen because the coordinator leases a GPU again as soon as it has
-// revoked a lease, while the revoked lease's process is still exiting. The wait doesn't count against the attempt's
-// timeouts.
-func (s *pooledStep) acquireProcess(ctx context.Context, a *processor.Attempt) (*pooledProcess, error) {
-	p := s.pool
-	key := s.reuseKey(a)
-	p.mu.Lock()
-	defer p.mu.Unlock()
-
-	var victims []*pooledProcess // the processes that this call has ended
-	for ctx.Err() == nil {
-		for _, process := range slices.Backward(p.processes) {
-			if s.canRunIn(process, a.LeasedGPUs) {
-				process.runningBatchCount++
-				return process, nil
-			}
-		}
-		if process := s.tryAdoptProcess(key, a); process != nil {
-			return process, nil
-		}
-
-		victim, gpuFull := s.findEvictionVictim(a.LeasedGPUs)
-		switch {
-		case victim != nil:
-			victims = append(victims, p.endIdleMatching(func(process *pooledProcess) bool { return process == victim })...)
-		case gpuFull || p.containsAny(victims):
-			// Wait until the processes in the way have exited.
-			p.evictBlockingWarmProcesses(s.job, func(process *pooledProcess) bool {
-				holdsFullGPU := gpuFull && process.leasedGPUs&a.LeasedGPUs != 0
-				return holdsFullGPU || slices.Contains(victims, process)
-			})
-			release := awake.Hold(ctx)
-			p.awaitChange(ctx)
-			release()
-		default:
-			evicted := make(chan struct{})
-			process := &pooledProcess{
-				Step:              s.newProcess(a.GPUs),
-				owningStep:        s,
-				leasedGPUs:        a.LeasedGPUs,
-				runningBatchCount: 1,
-				reuseKey:          key,
-				evicted:           evicted,
-				evict:             sync.OnceFunc(func() { close(evicted) }),
-			}
-			p.processes = append(p.processes, process)
-			return process, nil
-		}
-	}
-	return nil, context.Cause(ctx)
-}
-
-// canRunIn reports whether a process is one of the step's own, and can take a batch on the given GPUs now.
-func (s *pooledStep) canRunIn(process *pooledProcess, gpus needs.Devices) bool {
-	if process.owningStep != s || process.leasedGPUs != gpus {
-		return false
-	}
-	return process.isIdle() || s.sharesProcess && !process.isExiting
-}
-
-// findEvictionVictim returns an idle process that must end before the step can start a new process. It returns nil if
-// there is none. It also reports whether one of the lease's GPUs is full, counting the processes that are still
-// exiting.
-func (s *pooledStep) findEvictionVictim(gpus needs.Devices) (victim *pooledProcess, gpuFull bool) {
-	var used, staying needs.Usage // the GPU usage of all processes, and of those that aren't exiting
-	slots := s.slotsPerProcess
-	for _, process := range s.pool.processes {
-		used.Add(process.leasedGPUs, process.owningStep.gpuShare)
-		if !process.isExiting {
-			slots += process.owningStep.slotsPerProcess
-			staying.Add(process.leasedGPUs, process.owningStep.gpuShare)
-		}
-	}
-	const epsilon = 1e-6 // tolerates the rounding of fractional slots
-	fullGPUs := staying.Lacking(gpus, s.gpuShare)
-	lacksSlots := s.slotsPerProcess > 0 && slots > float64(s.pool.slotCount)+epsilon
-
-	// A full GPU is dealt with first. Among equal candidates, the least recently used one is chosen.
-	for _, process := range s.pool.processes {
-		var freesCapacity bool
-		switch {
-		case fullGPUs != 0:
-			freesCapacity = process.owningStep.gpuShare > 0 && process.leasedGPUs&fullGPUs != 0
-		case lacksSlots:
-			holdsSlot := process.owningStep.slotsPerProcess > 0 && !process.owningStep.isStream()
-			freesCapacity = holdsSlot && (process.hasOutlivedStep() || !s.runsTogetherWith(process, gpus))
-		}
-		if !process.isIdle() || !freesCapacity {
-			continue
-		}
-		if victim == nil || s.prefersToKeep(victim) && !s.prefersToKeep(process) {
-			victim = process
-		}
-	}
-	return victim, used.Lacking(gpus, s.gpuShare) != 0
-}
-
-// runsTogetherWith reports whether a process is needed at the same time as the step. This is true if it serves the same
-// leases, or belongs to another stage of the same pipeline.
-func (s *pooledStep) runsTogetherWith(process *pooledProcess, gpus needs.Devices) bool {
-	if process.owningStep.job == s.job {
-		return process.leasedGPUs == gpus
-	}
-	inPipeline := process.owningStep.job.GetStage().GetFeeds() || s.job.GetStage().GetFeeds()
-	return inPipeline && process.owningStep.job.GetJob() == s.job.GetJob()
-}
-
-// prefersToKeep reports whether the pool should prefer to keep an idle process, because it probably belongs to a
-// running lease.
-func (s *pooledStep) prefersToKeep(process *pooledProcess) bool {
-	return process.owningStep.job == s.job || process.owningStep.isStream()
-}
-
 // isStream reports whether the step belongs to a stream. A stream holds its slot even while no records arrive.
 func (s *pooledStep) isStream() bool { return s.job.GetStage().GetCut().GetSerial() }
-
-// awaitChange waits until a process becomes idle or ends, or until ctx ends. The caller holds the mutex.
-func (p *processPool) awaitChange(ctx context.Context) {
-	stop := context.AfterFunc(ctx, func() {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		p.processChanged.Broadcast()
-	})
-	defer stop()
-	p.processChanged.Wait()
-}
-
-// releaseProcess ends a batch's use of a process, and marks the process as the most recently used.
-func (p *processPool) releaseProcess(process *pooledProcess) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	process.runningBatchCount--
-	process.lastUsedAt = time.Now()
-	p.processes = slices.DeleteFunc(p.processes, func(other *pooledProcess) bool { return other == process })
-	p.processes = append(p.processes, process)
-	p.processChanged.Broadcast()
-}
-
-// EndStaleProcesses is called before a batch of the given job starts. It ends the processes of other jobs that have
-// been idle for staleProcessIdleTime, such as the processes of a paused job. It spares those that the job might reuse.
-func (p *processPool) EndStaleProcesses(ctx context.Context, job *workpb.JobContext, now time.Time) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-
-	ended := p.endIdleMatching(func(process *pooledProcess) bool {
-		stale := !process.owningStep.isStream() && now.Sub(process.lastUsedAt) > staleProcessIdleTime
-		return process.owningStep.job.GetJob() != job.GetJob() && stale && !process.mayBeAdoptedBy(job)
-	})
-
-	p.evictBlockingWarmProcesses(job, func(process *pooledProcess) bool { return slices.Contains(ended, process) })
-	for p.containsAny(ended) && ctx.Err() == nil {
-		p.awaitChange(ctx)
-	}
-}
 
 // Close ends the step's processes, except those that are kept for later jobs.
 func (s *pooledStep) Close() error {

@@ -1,0 +1,83 @@
+package agent
+
+import (
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	"github.com/millrace/millrace/worker/session"
+)
+
+// disconnectInfo records why the last session ended. It is reset when the worker attaches again.
+type disconnectInfo struct {
+	err                *api.Error
+	loggedMessages     []string // the messages that were logged since logWindowStartedAt
+	logWindowStartedAt time.Time
+}
+
+// handleLinkBroken handles the end of a session. It does nothing if the worker has already started a newer session.
+func (a *Agent) handleLinkBroken(l *sessionLink, err error) {
+	if l != a.link {
+		return
+	}
+	if err == nil {
+		err = rpc.Errorf(api.Unavailable, "the coordinator has ended the session")
+	}
+
+	a.lastDisconnect.err = api.AsError(err)
+	reason := classifyLinkError(a.lastDisconnect.err)
+	if leader := a.lastDisconnect.err.Leader; leader != "" {
+		a.config.AttachPolicy.RecordRedirect(l.remoteAddress, leader)
+	}
+	a.logDisconnect(l, reason)
+	a.stepSession(session.LinkBroken{Session: l.sessionNumber, Reason: reason})
+}
+
+// classifyLinkError classifies the error that ended a session. A name conflict is temporary, because the other worker
+// may exit. An incompatible version or a wrong certificate is permanent.
+func classifyLinkError(err *api.Error) session.BreakReason {
+	switch {
+	case err.Code == api.NotLeader && err.Leader != "":
+		return session.BreakRedirected
+	case err.Code == api.Invalid, err.Code == api.Forbidden:
+		return session.BreakRefusedPermanently
+	case err.Code == api.Conflict:
+		return session.BreakRefusedTemporarily
+	}
+	return session.BreakTransient
+}
+
+// logRepeatInterval is the minimum time between two log lines about the same problem.
+const logRepeatInterval = 30 * time.Second
+
+// maxDisconnectLogLines is the maximum number of log lines about lost sessions within logRepeatInterval. Dropping
+// duplicates isn't enough, because the messages may differ only by a port number.
+const maxDisconnectLogLines = 5
+
+// logDisconnect logs the error in a.lastDisconnect, unless it is a redirect or would flood the log.
+func (a *Agent) logDisconnect(l *sessionLink, reason session.BreakReason) {
+	last := &a.lastDisconnect
+	if time.Since(last.logWindowStartedAt) >= logRepeatInterval {
+		last.loggedMessages = nil
+		last.logWindowStartedAt = time.Now()
+	}
+
+	message := last.err.Message
+	isRepeat := slices.Contains(last.loggedMessages, message)
+	isOverLimit := reason == session.BreakTransient && len(last.loggedMessages) >= maxDisconnectLogLines
+	if reason == session.BreakRedirected || isRepeat || isOverLimit {
+		return
+	}
+	last.loggedMessages = append(last.loggedMessages, message)
+
+	log := a.log.With("session", uint64(l.sessionNumber), "error", message)
+	switch reason {
+	case session.BreakRefusedTemporarily:
+		log.Warn("the coordinator refuses the worker; retrying for a limited time", "for", session.RefusalRetryTimeout)
+	case session.BreakRefusedPermanently:
+		log.Warn("the coordinator refuses the worker; exiting")
+	default:
+		log.Info("no session")
+	}
+}

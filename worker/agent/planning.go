@@ -1,0 +1,101 @@
+package agent
+
+import (
+	"context"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/buildid"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/engine/planner"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/python/outline"
+	"github.com/millrace/millrace/internal/engine/stream"
+	"github.com/millrace/millrace/internal/engine/uploads"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// planJob makes the plan of a job. The planner may try queries on samples of the input.
+func (a *Agent) planJob(ctx context.Context, job *workpb.JobContext, files *uploads.Files, slots int) (*workpb.Plan, error) {
+	deps := a.plannerDeps(files)
+	trial := a.runner.NewTrialAttempt(job)
+	deps.SlotBytes = trial.MemoryBytes
+	if !a.config.IsSingleUser {
+		deps.FleetSlots = slots
+	}
+	// The hosts may not have attached yet, so assume that each host has as many cores as this machine.
+	if deps.ForHosts {
+		deps.FleetSlots = a.config.SSHHostCount * a.config.Cores
+	}
+	deps.Try = func(ctx context.Context, query *workpb.SqlStep, in processor.Input, out processor.Output) error {
+		step := a.sqlEngine.Step(query, nil)
+		defer step.Close()
+		return step.Run(ctx, trial, in, out)
+	}
+
+	plan, err := planner.Plan(ctx, job, deps)
+	if err != nil {
+		return plan, err
+	}
+	if err := a.checkLocalMemory(job, plan); err != nil {
+		return nil, err
+	}
+
+	runsGoFunction := func(s *pb.Stage) bool { return s.GetFunction() != "" }
+	if slices.ContainsFunc(jobspec.Stages(job.GetSpec()), runsGoFunction) {
+		plan.Build = buildid.Own() // see withBuildMismatchWarning
+	}
+	return plan, nil
+}
+
+// checkLocalMemory refuses the plan of a local run if the steps of a stage together declare more memory than the only
+// worker has. The job would otherwise wait for a larger worker.
+func (a *Agent) checkLocalMemory(job *workpb.JobContext, plan *workpb.Plan) error {
+	if !a.config.IsSingleUser || a.config.SSHHostCount > 0 {
+		return nil
+	}
+
+	usable := needs.UsableMemory(a.config.MemoryBytes, job.GetSpec().GetLimits())
+	for _, stage := range plan.GetStages() {
+		if needed := needs.Of(stage).MemoryBytes; needed > usable {
+			return processor.Fatal("steps that run together need %s of memory, and the job may use %s on this machine: lower --memory, or raise --max-memory",
+				needs.FormatMemory(needed), needs.FormatMemory(usable))
+		}
+	}
+	return nil
+}
+
+// plannerDeps returns what the planner needs from this worker. files holds the job's uploads, and may be nil.
+func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
+	deps := planner.Deps{
+		Functions:  a.config.Functions,
+		Threads:    a.config.Cores,
+		Force:      a.config.PlannerOverrides,
+		Roots:      a.config.DataRoots,
+		Network:    a.config.NetworkRules,
+		ForHosts:   a.config.SSHHostCount > 0,
+		Resumable:  a.config.IsResumable,
+		OwnFolders: a.config.OwnStoreFolders,
+		DryRun:     a.config.Console.isDryRun(),
+		TempBytes:  a.config.TempBytes,
+		NoSQL:      a.config.NoSQL,
+
+		Uploads:       files,
+		Store:         a.store,
+		TempDir:       a.tempFolder.Path(),
+		Queries:       a.sqlEngine.Planner,
+		Warm:          a.sqlEngine.Warm,
+		Derived:       &a.queryPlanCache,
+		Begin:         a.sampleStreamStart,
+		EarlierStream: stream.Earlier,
+		IsAsync:       a.detectAsyncFunction,
+	}
+	if a.config.IsSingleUser {
+		deps.Imports = func(path string) []string { return outline.LocalImports(path, ".") }
+	}
+	if deps.DryRun {
+		deps.DryRunOf = a.config.Console.DryRunSpec
+	}
+	return deps
+}

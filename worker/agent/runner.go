@@ -1,0 +1,135 @@
+package agent
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/millrace/millrace/internal/cluster/joblog"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/worker/attempt"
+)
+
+// initRunner makes the SQL engine, the process pool and the runner of attempts.
+func (a *Agent) initRunner() {
+	c := &a.config
+	a.sqlEngine = sql.NewEngine(a.sqlOptions())
+	if c.PrewarmSQL {
+		a.sqlEngine.Warm()
+	}
+
+	a.processPool = newProcessPool(c.Slots, c.GPUs)
+	uploadCache := uploads.New(a.store, a.tempFolder.Path(), c.TempBytes)
+	uploadCache.OnFull = a.processPool.EvictUploadHolders
+	a.processPool.retainUploads = uploadCache.Retain
+	a.processPool.uploads = uploadCache
+	a.processPool.memoryBytes = c.MemoryBytes
+	a.processPool.warnOfExitError = a.warnOfProcessExit
+
+	maxCopyBytes := c.TempBytes
+	// Don't limit the copies in `run`, which has no flag to raise the limit.
+	if c.IsSingleUser {
+		maxCopyBytes = 0
+	}
+	a.runner = attempt.NewRunner(attempt.Config{
+		WorkerName:         c.Name,
+		Slots:              c.Cores,
+		MemoryBytes:        c.MemoryBytes,
+		Store:              a.store,
+		TempFolder:         a.tempFolder,
+		MaxCopyBytes:       maxCopyBytes,
+		MaxSpillBytes:      c.TempBytes,
+		DataRoots:          c.DataRoots,
+		NetworkRules:       c.NetworkRules,
+		Uploads:            uploadCache,
+		ShuffleServer:      a.shuffleServer,
+		AcceptsEditedFiles: c.AcceptsEditedFiles,
+		PlanJob:            a.planJob,
+		NewStep:            a.newWrappedStep,
+		OnProgramOutput:    c.OnProgramOutput,
+	})
+
+	// Verify plans on a cluster. `run` normally skips this, because its plans are the user's own.
+	if !c.IsSingleUser || a.verifiesOwnPlans() {
+		a.runner.VerifyLease = a.verifyLease
+	}
+	// A host of `run --ssh` writes no job log, because it stops when its job ends. The user's machine keeps the
+	// log instead.
+	if c.DataRoots.Origin() == nil {
+		a.runner.JobLogs = joblog.New(c.Name, a.store, a.log)
+	}
+}
+
+// openSandbox opens the sandbox for programs, if the worker runs any.
+func (a *Agent) openSandbox() (err error) {
+	if err := a.inspectPythonEnvs(); err != nil {
+		return err
+	}
+	runsPrograms := len(a.offeredCommands()) > 0 || len(a.pythonEnvsByName) > 0
+	if a.config.Sandbox == nil || !runsPrograms {
+		return nil
+	}
+
+	// Jobs must not be able to tamper with the paths that the sandbox exposes.
+	c := *a.config.Sandbox
+	for _, path := range c.Read {
+		if err := a.config.DataRoots.CheckFixed(path); err != nil {
+			return fmt.Errorf("--allow-read: %w", err)
+		}
+	}
+	if err := a.config.DataRoots.CheckUnwritable(c.Cache); c.Cache != "" && err != nil {
+		a.log.Warn(box.NoCache, "reason", err)
+		c.Cache = ""
+	}
+
+	c.Programs = a.programPaths()
+	c.CheckUnwritable = a.config.DataRoots.CheckUnwritable
+	c.Roots = a.config.DataRoots.Folders()
+	c.ReadOnly = a.config.DataRoots.ReadOnly()
+	c.Temp = a.tempFolder.Path()
+	c.TrustedUsers = len(a.config.OnlyForUsers) > 0
+	c.Logger = a.log
+
+	if launchers := a.config.AllowCommands.Launchers(); len(launchers) > 0 {
+		a.log.Warn("some allowed programs can run any other program, so --allow-command does not limit jobs; only the sandbox does", "programs", launchers)
+	}
+	a.sandbox, err = box.Open(c)
+	return err
+}
+
+// broadcastMemoryDivisor limits the copies of broadcast tables to 1/broadcastMemoryDivisor of a worker's memory.
+const broadcastMemoryDivisor = 16
+
+func (a *Agent) sqlOptions() sql.Options {
+	return sql.Options{
+		TempDir:      a.tempFolder.Path(),
+		MaxTempBytes: a.config.TempBytes,
+		SharedBytes:  a.config.MemoryBytes / broadcastMemoryDivisor,
+		Roots:        a.config.DataRoots,
+		SingleUser:   a.config.IsSingleUser,
+		Off:          a.config.NoSQL,
+	}
+}
+
+// supportedProcessors returns what this worker can run, by the names that plans require.
+func (a *Agent) supportedProcessors() []string {
+	list := append(a.offeredCommands().Processors(), protocol.SupportedPlans()...)
+	if duckdb.Built && !a.config.NoSQL {
+		list = append(list, "sql")
+	}
+	for _, name := range a.config.Functions.Names() {
+		list = append(list, "function:"+name)
+	}
+	for _, name := range slices.Sorted(maps.Keys(a.pythonEnvsByName)) {
+		list = append(list, "python:"+name, "python:"+name+"="+a.pythonEnvsByName[name].Version)
+	}
+	if a.hasDefaultPython() && !a.offeredCommands().Has(jobspec.PythonInterpreter(nil)) {
+		list = append(list, jobspec.PythonProcessor(nil)) // a function that chooses no environment requires this name
+	}
+	return list
+}

@@ -1,0 +1,172 @@
+package agent
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/millrace/millrace/internal/base/location"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/remote"
+)
+
+// startStoreSearch starts looking for the probe with the given name. It does nothing if
+// the worker has already found that probe. The name is empty until the coordinator has created the object.
+func (a *Agent) startStoreSearch(attached *workpb.Attached, probe string) {
+	router := a.storeRouter
+	if router == nil {
+		return
+	}
+	if router.probeObjectName == probe && router.directStore.Load() != nil {
+		return
+	}
+
+	router.probeObjectName = probe
+	router.directStore.Store(nil)
+	router.cancelStoreSearch()
+	if a.config.OpenStore == nil || attached.GetIsStorePrivate() {
+		router.isDirectUnavailable.Store(true)
+		return
+	}
+	if probe == "" {
+		return
+	}
+
+	searchCtx, cancel := context.WithCancel(a.ctx)
+	router.cancelStoreSearch = cancel
+	address := attached.GetStoreAddress()
+	go a.runStoreSearch(searchCtx, address, probe, router.storesByAddress[address])
+}
+
+// storeSearchInterval is the pause between two tries to access the store directly.
+const storeSearchInterval = time.Minute
+
+// runStoreSearch tries to access the coordinator's store directly, whenever the worker lacks direct access, until
+// searchCtx ends. opened is the store if an earlier search has opened it, and otherwise nil. The agent doesn't wait for
+// runStoreSearch at exit, because a file system may hang.
+func (a *Agent) runStoreSearch(searchCtx context.Context, address, probe string, opened store.Store) {
+	isFirstTry := true
+	// checkDirectAccess opens the store if necessary. The store stays open for later tries, even if a check fails.
+	checkDirectAccess := func() (err error) {
+		if err := checkFolderHasProbe(address, probe); err != nil {
+			return err
+		}
+		if isFirstTry && a.isInDataRoot(address) {
+			a.log.Warn("the coordinator's store is in a data folder, where every job can read the results of other jobs: move it", "store", address)
+		}
+		if opened == nil {
+			opened, err = a.config.OpenStore(a.ctx, address)
+			if opened != nil {
+				a.runLocked(func() { a.storeRouter.storesByAddress[address] = opened })
+			}
+			if err != nil {
+				return err
+			}
+		}
+		if err := checkStoreHasProbe(a.ctx, opened, probe); err != nil {
+			return err
+		}
+		return checkStoreWritable(a.ctx, opened, probe+"-"+a.config.Name)
+	}
+
+	logLevel := slog.LevelInfo
+	for {
+		if err := checkDirectAccess(); err != nil {
+			a.storeRouter.isDirectUnavailable.Store(true)
+			a.log.Log(a.ctx, logLevel, "outputs go through the coordinator", "store", address, "reason", err)
+		} else {
+			a.useDirectStoreUntilFailure(searchCtx, opened)
+		}
+		isFirstTry = false
+		logLevel = slog.LevelDebug
+
+		select {
+		case <-time.After(storeSearchInterval):
+		case <-searchCtx.Done():
+			return
+		}
+	}
+}
+
+// useDirectStoreUntilFailure switches the worker to direct access, and returns when a call has failed or the search
+// ends. After a failure, new calls go through the coordinator.
+func (a *Agent) useDirectStoreUntilFailure(searchCtx context.Context, opened store.Store) {
+	directCtx, stop := context.WithCancel(searchCtx)
+	defer stop()
+	direct := &remote.Fallback{Direct: opened, Relay: a.storeRouter.coordinatorStore}
+	direct.OnFault = func(err error) {
+		if wasInUse := a.storeRouter.directStore.CompareAndSwap(direct, nil); wasInUse {
+			a.log.Warn("direct access to the store has failed, so outputs go through the coordinator", "error", err)
+		}
+		stop()
+	}
+
+	a.runLocked(func() {
+		if searchCtx.Err() == nil {
+			a.storeRouter.directStore.Store(direct)
+			a.storeRouter.isDirectUnavailable.Store(false)
+			a.log.Debug("outputs go directly to the store")
+		}
+	})
+	<-directCtx.Done()
+}
+
+// isInDataRoot reports whether a store's folder lies in a data root, where jobs can read its objects as files.
+func (a *Agent) isInDataRoot(address string) bool {
+	if a.config.DataRoots == nil || location.IsURL(address) {
+		return false
+	}
+	_, err := a.config.DataRoots.Real(address)
+	return err == nil
+}
+
+// checkFolderHasProbe returns an error if a store's folder lacks the coordinator's probe object. The check comes before
+// the store is opened, because opening it would write into the wrong folder.
+func checkFolderHasProbe(address, probe string) error {
+	switch {
+	case location.IsURL(address):
+		return nil
+	case !filepath.IsAbs(address):
+		return fmt.Errorf("%q is valid only on the coordinator's machine", address)
+	}
+	_, err := os.Stat(filepath.Join(address, probe))
+	return err
+}
+
+// maxProbeBytes limits the size of a probe, in bytes.
+const maxProbeBytes = 1 << 10
+
+// checkStoreHasProbe checks that a store has the coordinator's probe. A probe is a test object whose content is its own
+// name.
+func checkStoreHasProbe(ctx context.Context, s store.Store, probe string) error {
+	object, err := s.Read(ctx, probe, 0, maxProbeBytes)
+	if err != nil {
+		return err
+	}
+	defer object.Close()
+
+	content, err := io.ReadAll(object)
+	if err != nil {
+		return err
+	}
+	if string(content) != probe {
+		return fmt.Errorf("%s differs from what the coordinator wrote", probe)
+	}
+	return nil
+}
+
+// checkStoreWritable checks that the worker can write to a store, by creating and deleting an object. Some workers have
+// read-only access.
+func checkStoreWritable(ctx context.Context, s store.Store, name string) error {
+	if err := s.Create(ctx, name, strings.NewReader(name)); err != nil && !errors.Is(err, store.ErrExists) {
+		return err
+	}
+	return s.Delete(ctx, name)
+}

@@ -1,0 +1,68 @@
+package session
+
+import "time"
+
+// inflightHeartbeat is a heartbeat that the coordinator has yet to acknowledge.
+type inflightHeartbeat struct {
+	sequence          uint64
+	sentAt            Time
+	endedLeasesAtSend uint64 // the value of flowControl.endedLeaseCount when the heartbeat was sent
+}
+
+// attachSequence is the heartbeat sequence number under which an attach is tracked, so that its response provides
+// the first round-trip time. Real heartbeats are numbered from 1.
+const attachSequence = 0
+
+// progressHeartbeatDelay is the delay between a ProgressMade event and the heartbeat that reports the progress. The
+// delay limits the rate of such heartbeats.
+const progressHeartbeatDelay = 50 * time.Millisecond
+
+// maybeSendHeartbeat sends a heartbeat when one is due. While short leases run, it sends extra heartbeats to measure
+// the round trip.
+func (m *Machine) maybeSendHeartbeat() {
+	l := &m.link
+	if l.phase != linkAttached {
+		return
+	}
+	isDue := m.now >= l.nextHeartbeatAt
+	needsMeasurement := m.flowControl.sawShortLease && len(l.inflightHeartbeats) == 0
+	if !isDue && !needsMeasurement {
+		return
+	}
+
+	if isDue {
+		l.nextHeartbeatAt = m.now.Add(l.heartbeatInterval)
+	}
+	l.lastSentHeartbeat++
+	m.trackHeartbeat(l.lastSentHeartbeat)
+	m.flowControl.sawShortLease = false
+	m.emitOrder(SendHeartbeat{Session: l.sessionNumber, Sequence: l.lastSentHeartbeat, IncludeProgress: isDue})
+}
+
+// trackHeartbeat records that a heartbeat is being sent now.
+func (m *Machine) trackHeartbeat(sequence uint64) {
+	heartbeat := inflightHeartbeat{sequence: sequence, sentAt: m.now, endedLeasesAtSend: m.flowControl.endedLeaseCount}
+	m.link.inflightHeartbeats = append(m.link.inflightHeartbeats, heartbeat)
+}
+
+// handleHeartbeatAck handles the acknowledgement of all heartbeats up to a sequence number, and measures their round
+// trips.
+func (m *Machine) handleHeartbeatAck(sequence uint64) {
+	l := &m.link
+	acked := 0
+	for _, heartbeat := range l.inflightHeartbeats {
+		if heartbeat.sequence > sequence {
+			break
+		}
+		acked++
+		l.lastAckedHeartbeat = heartbeat.sequence
+
+		leasesEnded := m.flowControl.endedLeaseCount - heartbeat.endedLeasesAtSend
+		m.flowControl.updatePrefetchDepth(m.now.Sub(heartbeat.sentAt), leasesEnded, m.config.Slots)
+		// An attach alone doesn't reset the backoff, because a link may break right after every attach.
+		if heartbeat.sequence != attachSequence {
+			l.consecutiveFailures = 0
+		}
+	}
+	l.inflightHeartbeats = append(l.inflightHeartbeats[:0], l.inflightHeartbeats[acked:]...)
+}

@@ -9,6 +9,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// When the coordinator reports that a job has ended or stopped, the agent queues a jobCleanup. The cleanup closes the
+// job's steps, flushes its log and removes its files. It starts once the job's running attempts have returned, so
+// startReadyCleanups is called after every response and every attempt.
+
 // jobCleanup removes the programs and files of a job that has ended or stopped. A retry of the job has the
 // same number, and may start at once. So the order is fixed:
 //  1. The attempts that were running at the job's end return.

@@ -9,6 +9,9 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
+// When a link ends, the agent classifies the error, and the session machine decides from that class whether and when
+// to reconnect. A worker without a coordinator retries about once a second, so its log lines are rate-limited.
+
 // disconnectInfo records why the last session ended. It is reset when the worker attaches again.
 type disconnectInfo struct {
 	err                *api.Error

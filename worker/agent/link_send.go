@@ -9,6 +9,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// The agent never writes to the coordinator under its mutex, because a write can block. Instead, it merges whatever it
+// has to send into the link's one unsent request (addToUnsentRequest), and wakes the link's writer (flush). The writer
+// takes that request (takeNextRequest) and sends it, while the next one accumulates.
+
 // addToUnsentRequest calls add to extend the unsent request, which the next flush sends. The caller holds the agent's
 // mutex.
 func (l *sessionLink) addToUnsentRequest(add func(*workpb.SessionRequest)) {

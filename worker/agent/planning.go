@@ -16,6 +16,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// The coordinator never reads data, so it leases the planning of each job to a worker. Package planner makes the plan;
+// this file supplies the worker's engine, limits and access rules to it.
+
 // planJob makes the plan of a job. The planner may try queries on samples of the input.
 func (a *Agent) planJob(ctx context.Context, job *workpb.JobContext, files *uploads.Files, slots int) (*workpb.Plan, error) {
 	deps := a.plannerDeps(files)

@@ -12,6 +12,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file decides which process runs a batch, and which idle processes end to make room for it. The pool has two
+// kinds of capacity, slots and GPU shares, and a process can occupy a fraction of either. A new process starts only
+// after the processes that it displaces, its victims, have exited, so that they don't hold memory at the same time.
+
 // acquireProcess returns a process for an attempt. It prefers one of the step's own, then one that another step
 // keeps warm, and otherwise makes room for a new process.
 //

@@ -15,6 +15,9 @@ import (
 	"github.com/millrace/millrace/worker/attempt"
 )
 
+// This file assembles the components that run attempts from the worker's Config: the SQL engine, the process pool, the
+// sandbox and the attempt.Runner that uses them. It also lists the processors that the worker offers as a result.
+
 // initRunner makes the SQL engine, the process pool and the runner of attempts.
 func (a *Agent) initRunner() {
 	c := &a.config

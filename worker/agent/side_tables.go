@@ -31,8 +31,8 @@ import (
 // A table is normally read from its files. A stream instead saves a snapshot of each table (writeTableSnapshot), and
 // its steps read that snapshot (readTableSnapshot). Table.OfStages marks such a table.
 
-// sideTableStep wraps the step of a program or a function that has side tables. It reads the
-// tables before its first batch, and keeps them until it is closed.
+// sideTableStep wraps the step of a program or a function that has side tables. It reads the tables before its first
+// batch, and keeps them until it is closed.
 type sideTableStep struct {
 	processor.Step
 	agent       *Agent

@@ -22,6 +22,10 @@ import (
 	"github.com/millrace/millrace/worker/attempt"
 )
 
+// A stage of a plan is a list of steps, such as a query, a program or an encoder. The runner calls newWrappedStep to
+// turn each planned step into the processor that executes it. A step that this worker can't or may not run results in
+// an Ineligible error, because another worker may be able to run it.
+
 // newWrappedStep makes the processor for a step of a plan, with all the wrappers that the step needs.
 func (a *Agent) newWrappedStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
 	step = planner.WithCurrentCode(step, job.GetSpec())

@@ -17,8 +17,13 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
-// startStoreSearch starts looking for the probe with the given name. It does nothing if
-// the worker has already found that probe. The name is empty until the coordinator has created the object.
+// The address of the coordinator's store may mean something else on a worker: the same path can be a shared mount on
+// one machine and an unrelated folder on another. The coordinator therefore writes a probe, a test object whose content
+// is its own name. A worker uses the store directly only after it has read that probe and written an object of its own.
+// Until then, and again after a direct call has failed, the storeRouter sends all calls through the coordinator.
+
+// startStoreSearch starts looking for the probe with the given name. It does nothing if the worker has already found
+// that probe. The name is empty until the coordinator has created the object.
 func (a *Agent) startStoreSearch(attached *workpb.Attached, probe string) {
 	router := a.storeRouter
 	if router == nil {
@@ -143,8 +148,7 @@ func checkFolderHasProbe(address, probe string) error {
 // maxProbeBytes limits the size of a probe, in bytes.
 const maxProbeBytes = 1 << 10
 
-// checkStoreHasProbe checks that a store has the coordinator's probe. A probe is a test object whose content is its own
-// name.
+// checkStoreHasProbe checks that a store has the coordinator's probe.
 func checkStoreHasProbe(ctx context.Context, s store.Store, probe string) error {
 	object, err := s.Read(ctx, probe, 0, maxProbeBytes)
 	if err != nil {

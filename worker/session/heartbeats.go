@@ -2,6 +2,9 @@ package session
 
 import "time"
 
+// Heartbeats renew all of a session's leases, and the coordinator acknowledges each at once. They also measure the
+// round-trip time for flowControl, so the machine remembers when it sent each heartbeat until that is acknowledged.
+
 // inflightHeartbeat is a heartbeat that the coordinator has yet to acknowledge.
 type inflightHeartbeat struct {
 	sequence          uint64

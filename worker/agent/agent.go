@@ -107,8 +107,7 @@ type activeAttempt struct {
 	executorConns chan io.ReadWriteCloser
 }
 
-// New makes a worker and its temporary folder, and removes the folders of crashed workers. Nothing
-// runs yet.
+// New makes a worker and its temporary folder, and removes the folders of crashed workers. Nothing runs yet.
 func New(config Config) (*Agent, error) {
 	config = config.withDefaults()
 	err := config.Validate()

@@ -132,8 +132,7 @@ type Config struct {
 	Store store.Store
 	// OpenStore opens a store by its address. If it is nil, store access goes through the coordinator.
 	OpenStore func(ctx context.Context, address string) (store.Store, error)
-	// AttachPolicy keeps the worker from attaching to another cluster. If it is nil, the worker accepts any
-	// coordinator.
+	// AttachPolicy keeps the worker from attaching to another cluster. If it is nil, any coordinator is accepted.
 	AttachPolicy AttachPolicy
 	// ShuffleNetwork says how the worker exchanges outputs with other workers.
 	ShuffleNetwork shuffle.NetworkConfig
@@ -162,10 +161,8 @@ func (c Config) Validate() error {
 // sessionConfig returns the configuration for the session machine. The parameter start is the machine's time 0.
 func (c Config) sessionConfig(start time.Time) session.Config {
 	s := session.Config{
-		Slots:             c.Slots,
-		SessionNumberBase: session.Number(c.Incarnation),
-		DrainGracePeriod:  c.DrainGracePeriod,
-		IdleTimeout:       c.IdleTimeout,
+		Slots: c.Slots, SessionNumberBase: session.Number(c.Incarnation),
+		DrainGracePeriod: c.DrainGracePeriod, IdleTimeout: c.IdleTimeout,
 	}
 	if !c.ExitDeadline.IsZero() {
 		s.ExitDeadline = session.Time(max(c.ExitDeadline.Sub(start), 1)) // 0 would mean no deadline

@@ -107,18 +107,10 @@ func (a *Agent) attachToProto(attach *session.AttachRequest) *workpb.Attach {
 	}
 
 	return &workpb.Attach{
-		Worker:            c.Name,
-		Session:           uint64(attach.Session),
-		Incarnation:       c.Incarnation,
-		ProtocolVersion:   protocol.Version,
-		Version:           c.Version,
-		Slots:             uint32(c.Slots),
-		Cores:             uint32(c.Cores),
-		Gpus:              uint32(len(c.GPUs)),
-		MemoryBytes:       c.MemoryBytes,
-		Labels:            c.Labels,
-		Host:              c.Host,
-		Zone:              c.Zone,
+		Worker: c.Name, Session: uint64(attach.Session), Incarnation: c.Incarnation,
+		ProtocolVersion: protocol.Version, Version: c.Version,
+		Slots: uint32(c.Slots), Cores: uint32(c.Cores), Gpus: uint32(len(c.GPUs)), MemoryBytes: c.MemoryBytes,
+		Labels: c.Labels, Host: c.Host, Zone: c.Zone,
 		Processors:        a.supportedProcessors(),
 		DataRoots:         c.DataRoots.All(),
 		Jobs:              a.knownJobNumbers(),
@@ -132,10 +124,7 @@ func (a *Agent) attachToProto(attach *session.AttachRequest) *workpb.Attach {
 func heldLeaseToProto(held session.HeldLease) *workpb.HeldLease {
 	active := held.Lease.Payload.(*activeAttempt)
 	return &workpb.HeldLease{
-		Fence:        active.lease.GetFence(),
-		Kind:         active.lease.GetKind(),
-		Range:        active.lease.GetRange(),
-		GpuMask:      active.lease.GetGpuMask(),
+		Fence: active.lease.GetFence(), Kind: active.lease.GetKind(), Range: active.lease.GetRange(), GpuMask: active.lease.GetGpuMask(),
 		Slots:        uint32(held.Lease.Slots),
 		HasStarted:   held.HasStarted,
 		SharesSlot:   held.Lease.IsSlotSharer,

@@ -28,8 +28,7 @@ func (a *Agent) addJobContext(c *workpb.JobContext) {
 	state.unusedContexts = append(state.unusedContexts, c)
 }
 
-// getOrCreateJob returns a job's state, and creates it if necessary. The coordinator announces the end of every such
-// job.
+// getOrCreateJob returns a job's state, and creates it if necessary. The coordinator later announces its end.
 func (a *Agent) getOrCreateJob(job uint64) *jobState {
 	state := a.jobsByNumber[job]
 	if state == nil {

@@ -35,8 +35,7 @@ func (a *Agent) endJob(job uint64) {
 	}
 }
 
-// queueJobCleanup queues a cleanup that ends a job's programs and removes its uploaded files. The job's output files
-// stay.
+// queueJobCleanup queues a cleanup that ends a job's programs and removes its uploaded files. Its outputs stay.
 func (a *Agent) queueJobCleanup(job uint64) *jobCleanup {
 	a.dropLocalOutputs(a.shuffleServer.StopAcceptingCopies(job))
 	c := &jobCleanup{job: job, done: make(chan struct{})}

@@ -13,8 +13,7 @@ import (
 // has to send into the link's one unsent request (addToUnsentRequest), and wakes the link's writer (flush). The writer
 // takes that request (takeNextRequest) and sends it, while the next one accumulates.
 
-// addToUnsentRequest calls add to extend the unsent request, which the next flush sends. The caller holds the agent's
-// mutex.
+// addToUnsentRequest calls add to extend the unsent request, for the next flush. The caller holds Agent.mu.
 func (l *sessionLink) addToUnsentRequest(add func(*workpb.SessionRequest)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

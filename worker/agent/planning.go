@@ -72,27 +72,14 @@ func (a *Agent) checkLocalMemory(job *workpb.JobContext, plan *workpb.Plan) erro
 // plannerDeps returns what the planner needs from this worker. files holds the job's uploads, and may be nil.
 func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 	deps := planner.Deps{
-		Functions:  a.config.Functions,
-		Threads:    a.config.Cores,
-		Force:      a.config.PlannerOverrides,
-		Roots:      a.config.DataRoots,
-		Network:    a.config.NetworkRules,
-		ForHosts:   a.config.SSHHostCount > 0,
-		Resumable:  a.config.IsResumable,
-		OwnFolders: a.config.OwnStoreFolders,
-		DryRun:     a.config.Console.isDryRun(),
-		TempBytes:  a.config.TempBytes,
-		NoSQL:      a.config.NoSQL,
+		Functions: a.config.Functions, Threads: a.config.Cores, Force: a.config.PlannerOverrides,
+		Roots: a.config.DataRoots, Network: a.config.NetworkRules,
+		ForHosts: a.config.SSHHostCount > 0, Resumable: a.config.IsResumable, OwnFolders: a.config.OwnStoreFolders,
+		DryRun: a.config.Console.isDryRun(), TempBytes: a.config.TempBytes, NoSQL: a.config.NoSQL,
 
-		Uploads:       files,
-		Store:         a.store,
-		TempDir:       a.tempFolder.Path(),
-		Queries:       a.sqlEngine.Planner,
-		Warm:          a.sqlEngine.Warm,
-		Derived:       &a.queryPlanCache,
-		Begin:         a.sampleStreamStart,
-		EarlierStream: stream.Earlier,
-		IsAsync:       a.detectAsyncFunction,
+		Uploads: files, Store: a.store, TempDir: a.tempFolder.Path(),
+		Queries: a.sqlEngine.Planner, Warm: a.sqlEngine.Warm, Derived: &a.queryPlanCache,
+		Begin: a.sampleStreamStart, EarlierStream: stream.Earlier, IsAsync: a.detectAsyncFunction,
 	}
 	if a.config.IsSingleUser {
 		deps.Imports = func(path string) []string { return outline.LocalImports(path, ".") }

@@ -20,8 +20,7 @@ import (
 // keeps warm, and otherwise makes room for a new process.
 //
 // If a GPU is full, acquireProcess waits. That can happen because the coordinator leases a GPU again as soon as it has
-// revoked a lease, while the revoked lease's process is still exiting. The wait doesn't count against the attempt's
-// timeouts.
+// revoked a lease, while the revoked lease's process is still exiting. The attempt's timeouts pause meanwhile.
 func (s *pooledStep) acquireProcess(ctx context.Context, a *processor.Attempt) (*pooledProcess, error) {
 	p := s.pool
 	key := s.reuseKey(a)
@@ -56,13 +55,8 @@ func (s *pooledStep) acquireProcess(ctx context.Context, a *processor.Attempt) (
 		default:
 			evicted := make(chan struct{})
 			process := &pooledProcess{
-				Step:              s.newProcess(a.GPUs),
-				owningStep:        s,
-				leasedGPUs:        a.LeasedGPUs,
-				runningBatchCount: 1,
-				reuseKey:          key,
-				evicted:           evicted,
-				evict:             sync.OnceFunc(func() { close(evicted) }),
+				Step: s.newProcess(a.GPUs), owningStep: s, leasedGPUs: a.LeasedGPUs, runningBatchCount: 1,
+				reuseKey: key, evicted: evicted, evict: sync.OnceFunc(func() { close(evicted) }),
 			}
 			p.processes = append(p.processes, process)
 			return process, nil
@@ -80,8 +74,7 @@ func (s *pooledStep) canRunIn(process *pooledProcess, gpus needs.Devices) bool {
 }
 
 // findEvictionVictim returns an idle process that must end before the step can start a new process. It returns nil if
-// there is none. It also reports whether one of the lease's GPUs is full, counting the processes that are still
-// exiting.
+// there is none. It also reports whether one of the lease's GPUs is full, counting exiting processes too.
 func (s *pooledStep) findEvictionVictim(gpus needs.Devices) (victim *pooledProcess, gpuFull bool) {
 	var used, staying needs.Usage // the GPU usage of all processes, and of those that aren't exiting
 	slots := s.slotsPerProcess
@@ -143,8 +136,7 @@ func (p *processPool) releaseProcess(process *pooledProcess) {
 	p.processChanged.Broadcast()
 }
 
-// staleProcessIdleTime is how long a process must be idle before the pool ends it to free memory for another job's
-// batch.
+// staleProcessIdleTime is how long a process must be idle before it is ended to free memory for another job.
 const staleProcessIdleTime = 30 * time.Second
 
 // EndStaleProcesses is called before a batch of the given job starts. It ends the processes of other jobs that have

@@ -23,8 +23,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// processReuseKey contains everything that is fixed when a process starts. Processes with equal keys are
-// interchangeable.
+// processReuseKey contains everything that is fixed when a process starts. Equal keys make processes interchangeable.
 type processReuseKey struct {
 	user        string
 	stepDigest  string // the digest of the step's code, options and uploaded files
@@ -142,11 +141,8 @@ func (s *pooledStep) reuseKey(a *processor.Attempt) processReuseKey {
 		return processReuseKey{}
 	}
 	return processReuseKey{
-		user:        s.job.GetUser(),
-		stepDigest:  s.keepWarmDigest,
-		timeZone:    s.job.GetSpec().GetTimeZone(),
-		gpus:        a.LeasedGPUs,
-		threads:     a.Threads,
+		user: s.job.GetUser(), stepDigest: s.keepWarmDigest, timeZone: s.job.GetSpec().GetTimeZone(),
+		gpus: a.LeasedGPUs, threads: a.Threads,
 		timeout:     a.Calls.Rules().Timeout,
 		memoryBytes: s.job.GetSpec().GetLimits().GetMaxMemoryBytes(),
 	}

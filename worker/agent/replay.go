@@ -128,8 +128,7 @@ func (s *overlayStore) Read(ctx context.Context, name string, offset, length int
 }
 
 // narrowLeaseToDeadLetter changes a lease so that it reads only a dead letter's record. The lease reads the original
-// file if that file is available and unchanged. Otherwise it reads a new file with the record's text from the dead
-// letter.
+// file if that file is available and unchanged. Otherwise it reads a new file with the dead letter's text.
 func (a *Agent) narrowLeaseToDeadLetter(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, letter *pb.DeadLetter) error {
 	lease.Batch = letter.GetBatch()
 	lease.Attempt = max(letter.GetAttempt(), 1)

@@ -40,21 +40,11 @@ func (a *Agent) initRunner() {
 		maxCopyBytes = 0
 	}
 	a.runner = attempt.NewRunner(attempt.Config{
-		WorkerName:         c.Name,
-		Slots:              c.Cores,
-		MemoryBytes:        c.MemoryBytes,
-		Store:              a.store,
-		TempFolder:         a.tempFolder,
-		MaxCopyBytes:       maxCopyBytes,
-		MaxSpillBytes:      c.TempBytes,
-		DataRoots:          c.DataRoots,
-		NetworkRules:       c.NetworkRules,
-		Uploads:            uploadCache,
-		ShuffleServer:      a.shuffleServer,
-		AcceptsEditedFiles: c.AcceptsEditedFiles,
-		PlanJob:            a.planJob,
-		NewStep:            a.newWrappedStep,
-		OnProgramOutput:    c.OnProgramOutput,
+		WorkerName: c.Name, Slots: c.Cores, MemoryBytes: c.MemoryBytes,
+		Store: a.store, TempFolder: a.tempFolder, MaxCopyBytes: maxCopyBytes, MaxSpillBytes: c.TempBytes,
+		DataRoots: c.DataRoots, NetworkRules: c.NetworkRules,
+		Uploads: uploadCache, ShuffleServer: a.shuffleServer, AcceptsEditedFiles: c.AcceptsEditedFiles,
+		PlanJob: a.planJob, NewStep: a.newWrappedStep, OnProgramOutput: c.OnProgramOutput,
 	})
 
 	// Verify plans on a cluster. `run` normally skips this, because its plans are the user's own.
@@ -110,12 +100,8 @@ const broadcastMemoryDivisor = 16
 
 func (a *Agent) sqlOptions() sql.Options {
 	return sql.Options{
-		TempDir:      a.tempFolder.Path(),
-		MaxTempBytes: a.config.TempBytes,
-		SharedBytes:  a.config.MemoryBytes / broadcastMemoryDivisor,
-		Roots:        a.config.DataRoots,
-		SingleUser:   a.config.IsSingleUser,
-		Off:          a.config.NoSQL,
+		TempDir: a.tempFolder.Path(), MaxTempBytes: a.config.TempBytes, SharedBytes: a.config.MemoryBytes / broadcastMemoryDivisor,
+		Roots: a.config.DataRoots, SingleUser: a.config.IsSingleUser, Off: a.config.NoSQL,
 	}
 }
 

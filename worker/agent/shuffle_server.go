@@ -19,14 +19,9 @@ const migrationLeadTime = time.Minute
 
 func (a *Agent) newShuffleServer() *shuffle.Server {
 	return shuffle.New(shuffle.Config{
-		NetworkConfig: a.config.ShuffleNetwork,
-		WorkerName:    a.config.Name,
-		Incarnation:   a.config.Incarnation,
-		Store:         a.store,
-		Logger:        a.log,
-		OutputDir:     a.tempFolder.Path(),
-		MaxDiskBytes:  a.config.TempBytes,
-		FreeDiskBytes: a.tempFolder.Free,
+		NetworkConfig: a.config.ShuffleNetwork, WorkerName: a.config.Name, Incarnation: a.config.Incarnation,
+		Store: a.store, Logger: a.log,
+		OutputDir: a.tempFolder.Path(), MaxDiskBytes: a.config.TempBytes, FreeDiskBytes: a.tempFolder.Free,
 
 		PrefersLocalOutputs: func() bool { return a.storeRouter != nil && a.storeRouter.isDirectUnavailable.Load() },
 		AuthorizeReader: func(ctx context.Context, r *workpb.CheckReaderRequest) error {

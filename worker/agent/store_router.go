@@ -57,8 +57,7 @@ func (a *Agent) newStoreRouter() *storeRouter {
 	return router
 }
 
-// connectStore routes store calls to a coordinator that has accepted the worker, and starts the search for direct
-// access.
+// connectStore routes store calls to a coordinator that has accepted the worker, and searches for direct access.
 func (a *Agent) connectStore(coordinator string, isOffMachine bool, attached *workpb.Attached) {
 	if a.storeRouter == nil {
 		return

@@ -55,13 +55,9 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 	acceptsInputs := job.GetWriterId() != "" || slices.Contains(job.GetSpec().GetIfChanged(), pb.IfChanged_IF_CHANGED_KEEP)
 
 	return stream.New(step, job, stream.Deps{
-		Stop:        console.StopStream,
-		Draining:    a.drainCtx.Done(),
-		DryRun:      console.DryRun,
-		Store:       a.store,
-		Roots:       a.config.DataRoots,
-		TempDir:     a.tempFolder.Path(),
-		TempBytes:   a.config.TempBytes,
+		Stop: console.StopStream, Draining: a.drainCtx.Done(), DryRun: console.DryRun,
+		Store: a.store, Roots: a.config.DataRoots,
+		TempDir: a.tempFolder.Path(), TempBytes: a.config.TempBytes,
 		Every:       job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),
 		MemoryBytes: needs.UsableMemory(a.config.MemoryBytes, job.GetSpec().GetLimits()),
 

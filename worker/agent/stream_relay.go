@@ -28,9 +28,8 @@ const (
 	relayRetryDelay = 200 * time.Millisecond
 )
 
-// acceptExecutor waits for the next executor to connect to a stream's driver on this worker. It fails only when
-// ctx ends. It accepts no executor while the driver has no lease, because the stream may have moved to another
-// worker.
+// acceptExecutor waits for the next executor to connect to a stream's driver on this worker. It fails only when ctx
+// ends. It accepts no executor while the driver has no lease, because the stream may have moved to another worker.
 func (a *Agent) acceptExecutor(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
 	for ctx.Err() == nil {
 		driver := a.prepareLocalDriver(job)

@@ -39,10 +39,9 @@ func (a *Agent) verifyLease(ctx context.Context, lease *workpb.Lease, job *workp
 	return nil
 }
 
-// verifiesOwnPlans reports whether the worker inside `millrace run` verifies its own plans. It does so in tests,
-// so that each test also shows that a cluster would accept the plans. Tests that start the real binary set
-// MILLRACE_TEST_VERIFY. A host of --ssh can't verify plans, because the job's paths are relative to the user's
-// folder.
+// verifiesOwnPlans reports whether the worker inside `millrace run` verifies its own plans. It does so in tests, so
+// that each test also shows that a cluster would accept the plans. Tests that start the real binary set
+// MILLRACE_TEST_VERIFY. A host of --ssh can't verify plans, because the job's paths are relative to the user's folder.
 func (a *Agent) verifiesOwnPlans() bool {
 	inTest := testing.Testing() || os.Getenv("MILLRACE_TEST_VERIFY") != ""
 	return inTest && a.config.DataRoots.Origin() == nil && !a.config.Console.onlyPrintsCommands()

@@ -22,8 +22,7 @@ const (
 	BreakTransient BreakReason = iota
 	// BreakRedirected is a redirect to the leader. The worker reconnects at once.
 	BreakRedirected
-	// BreakRefusedTemporarily is a refusal that may be temporary. For example, another worker with the same name may
-	// exit.
+	// BreakRefusedTemporarily is a refusal that may be temporary. For example, a worker with the same name may exit.
 	BreakRefusedTemporarily
 	// BreakRefusedPermanently is a permanent refusal.
 	BreakRefusedPermanently
@@ -51,8 +50,7 @@ type BytesReceived struct {
 	AnyConnLastByteAt Time
 }
 
-// LeaseFinished reports that a started lease has ended or was killed. Each StartLease is followed by exactly one
-// LeaseFinished.
+// LeaseFinished reports that a started lease has ended or was killed. Exactly one follows each StartLease.
 type LeaseFinished struct {
 	Fence Fence
 	// Result is the report for the coordinator; never nil. For a killed lease it reports the kill,
@@ -130,8 +128,7 @@ type DiscardOutput struct{ Outcome Outcome }
 // ExitAfterDrain closes the link and ends the worker, after a drain.
 type ExitAfterDrain struct{ Reason ExitReason }
 
-// ExitAfterRefusal closes the link, stops the running leases and ends the worker, because the coordinator
-// refuses it.
+// ExitAfterRefusal closes the link, stops the running leases and ends the worker, because the coordinator refuses it.
 type ExitAfterRefusal struct{}
 
 // ScheduleWake sets the timer for the next Ticked. It replaces the previous ScheduleWake.

@@ -4,9 +4,8 @@ import "time"
 
 // flowControl is the worker's flow control: how many leases the coordinator may still grant.
 //
-// The worker prefetches leases, so that no slot idles for a round trip. A prefetched lease can't run elsewhere, so
-// only leases shorter than maxPrefetchRoundTrips round trips are prefetched. For longer leases, the latency hardly
-// matters.
+// The worker prefetches leases, so that no slot idles for a round trip. A prefetched lease can't run elsewhere, so only
+// leases shorter than maxPrefetchRoundTrips round trips are prefetched. For longer leases, the latency hardly matters.
 //
 // The depth is the number of leases to prefetch. Its target is the number of leases that end within two round
 // trips. While slots run out of work, the depth can double with each measurement. Otherwise it decays by an eighth

@@ -48,8 +48,7 @@ func (m *Machine) trackHeartbeat(sequence uint64) {
 	m.link.inflightHeartbeats = append(m.link.inflightHeartbeats, heartbeat)
 }
 
-// handleHeartbeatAck handles the acknowledgement of all heartbeats up to a sequence number, and measures their round
-// trips.
+// handleHeartbeatAck removes all heartbeats up to a sequence number, and measures their round trips.
 func (m *Machine) handleHeartbeatAck(sequence uint64) {
 	l := &m.link
 	acked := 0

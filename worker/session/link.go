@@ -232,8 +232,7 @@ func (m *Machine) handleAttached(attached *AttachResponse) {
 }
 
 // nextLinkDeadline returns the next time at which enforceLinkDeadlines or maybeSendHeartbeat has work to do. One of
-// these methods must act at that time. Otherwise the deadline would never move, and the machine would be woken in a
-// busy loop.
+// these methods must act at that time. Otherwise the machine would be woken in a busy loop.
 func (m *Machine) nextLinkDeadline() Time {
 	if l := &m.link; l.phase == linkAttached {
 		return min(l.silenceDeadline(), l.nextHeartbeatAt)

@@ -32,8 +32,7 @@ const (
 
 	// maxPrefetchDepth is the maximum number of prefetched leases.
 	maxPrefetchDepth = 4096
-	// maxUnackedOutcomeBytes limits the total size of unacknowledged outcomes, in bytes. At this size, no more leases
-	// start.
+	// maxUnackedOutcomeBytes limits the total size of unacknowledged outcomes. At this size, no more leases start.
 	maxUnackedOutcomeBytes = 64 << 20
 	// minReconnectBackoff and maxReconnectBackoff are the initial and the maximum reconnect backoff.
 	minReconnectBackoff, maxReconnectBackoff = 100 * time.Millisecond, time.Second

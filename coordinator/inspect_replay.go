@@ -3,18 +3,15 @@ package coordinator
 import (
 	"cmp"
 	"context"
-	"iter"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/filelist"
 )
 
 // GetBatch returns the lease and the context of a batch, for millrace replay.
@@ -59,15 +56,6 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 		lease.Splits, err = files.splitsInRange(ctx, lease.GetRange())
 	}
 	return batch, err
-}
-
-// lacksSplits reports whether a lease scans source files, but doesn't yet list the parts of the files (its splits)
-// to read.
-func (s sourceFiles) lacksSplits(lease *workpb.Lease) bool {
-	splits := lease.GetSplits()
-	stage := lease.GetRange().GetStage()
-	scans := stage > 0 && model.IsScanStage(s.plan.Stages[stage-1]) && lease.GetKind() != pb.LeaseKind_LEASE_KIND_MERGE
-	return scans && (len(splits) == 0 || splits[0].GetSource() == nil)
 }
 
 // replayBatchMemoryBytes estimates the memory for a batch of maxReplayedFiles files, without its job's spec.
@@ -189,117 +177,4 @@ func (r *replayFinder) buildSyntheticLease(at model.Range) *workpb.Lease {
 		DeadLetterBudget: skip,
 		Timeout:          timeout,
 	}
-}
-
-// maxReplayedFiles is the maximum number of files in a batch that a user selects for replay.
-const maxReplayedFiles = 10_000
-
-// sourceFiles gives access to the fragments of a job's source. Its methods may read the store, so they run outside
-// the owner goroutine.
-type sourceFiles struct {
-	fileListReader *filelist.Reader
-	jobName        string
-	plan           *workpb.Plan
-	fragmentCount  int // the plan's original number of fragments
-}
-
-func (l *leader) jobSourceFiles(sj *state.Job) sourceFiles {
-	return sourceFiles{l.c.fileListReader, l.jobIDs.format(sj.ID), sj.Plan, sj.FragmentCount}
-}
-
-// fragmentsFrom yields the job's fragments, starting at the index first. It omits fragments that the plan no longer holds.
-// An error ends the sequence.
-func (s sourceFiles) fragmentsFrom(ctx context.Context, first int) iter.Seq2[*workpb.Fragment, error] {
-	if list := wire.FileListWithoutLayout(s.plan); list != nil {
-		return s.fileListReader.From(ctx, list, int64(first))
-	}
-	return func(yield func(*workpb.Fragment, error) bool) {
-		for _, f := range s.plan.Fragments[min(first, len(s.plan.Fragments)):] {
-			if !yield(model.WithoutCutPoints(f), nil) {
-				return
-			}
-		}
-	}
-}
-
-// splitsInRange returns the parts of the source files that a range of a scanning stage covers.
-func (s sourceFiles) splitsInRange(ctx context.Context, at *pb.Range) (splits []*workpb.Split, _ error) {
-	first, last := model.ScannedFragmentRange(s.plan.Stages[at.GetStage()-1], s.fragmentCount)
-	i := uint32(first)
-	start := int64(0)
-	for f, err := range s.fragmentsFrom(ctx, first) {
-		if int(i) == last {
-			break
-		}
-		if err != nil {
-			return nil, s.unreadableError(err)
-		}
-		end := start + f.GetExtent()
-		if end > at.GetFrom() {
-			splits = append(splits, &workpb.Split{
-				Fragment: i,
-				From:     max(at.GetFrom()-start, 0),
-				To:       min(at.GetTo(), end) - start,
-				Source:   f,
-			})
-		}
-		if len(splits) > maxReplayedFiles {
-			return nil, rpc.Errorf(api.Invalid, "at most %d files are replayed in one go: name fewer", maxReplayedFiles)
-		}
-		if end >= at.GetTo() {
-			return splits, nil
-		}
-		i++
-		start = end
-	}
-	return nil, s.fileNotInPlanError()
-}
-
-// placeToRange converts a place within one file to a range of positions. The range refers to the first stage that scans
-// the file. If the place has no end, the range extends to the end of the file.
-func (s sourceFiles) placeToRange(ctx context.Context, p *pb.Place) (*pb.Range, error) {
-	if s.plan == nil {
-		return nil, noPlanError(s.jobName)
-	}
-	starts := []int64{0} // the start position of each fragment so far
-	for f, err := range s.fragmentsFrom(ctx, 0) {
-		if err != nil {
-			return nil, s.unreadableError(err)
-		}
-		if file := p.GetFile(); file != "" && file != f.GetPath() && file != f.GetName() {
-			starts = append(starts, starts[len(starts)-1]+f.GetExtent())
-			continue
-		}
-		from := p.GetFrom()
-		to := cmp.Or(p.GetTo(), f.GetExtent())
-		switch {
-		case p.GetFile() == "" && s.fragmentCount > 1:
-			return nil, rpc.Errorf(api.Invalid, "job %s reads %d files: name one, as in FILE:%d-%d", s.jobName, s.fragmentCount, from, to)
-		case from < 0 || from >= to || to > f.GetExtent():
-			return nil, rpc.Errorf(api.Invalid, "there is nothing from %d to %d: the file goes from 0 to %d", from, to, f.GetExtent())
-		case f.GetWhole() && to-from < f.GetExtent():
-			return nil, rpc.Errorf(api.Invalid, "the file can't be cut: leave out the positions")
-		}
-		index := len(starts) - 1
-		for i, stage := range s.plan.Stages {
-			if first, end := model.ScannedFragmentRange(stage, s.fragmentCount); model.IsScanStage(stage) && first <= index && index < end {
-				start := starts[index] - starts[first]
-				return &pb.Range{Stage: uint32(i + 1), From: start + from, To: start + to}, nil
-			}
-		}
-		break
-	}
-	return nil, s.fileNotInPlanError()
-}
-
-// fileNotInPlanError returns the error for a file that is not in the plan.
-func (s sourceFiles) fileNotInPlanError() error {
-	if kept := model.FragmentCount(s.plan); kept < s.fragmentCount {
-		return rpc.Errorf(api.Conflict, "of the %d files of job %s, which has ended, only the first %d are still known: submit it again with the file alone", s.fragmentCount, s.jobName, kept)
-	}
-	return rpc.Errorf(api.Invalid, "job %s does not read that file: millrace get --explain %s lists its files", s.jobName, s.jobName)
-}
-
-func (s sourceFiles) unreadableError(err error) error {
-	return rpc.Errorf(api.Conflict, "job %s can't be replayed: %v", s.jobName, err)
 }

@@ -12,12 +12,10 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/internal/contract/endpoint"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/retries"
 	"github.com/millrace/millrace/internal/contract/rpc"
-	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
@@ -43,100 +41,6 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	}
 	prepared.RequestHash = wire.HashRequest(r)
 	return l.applyRetry(ctx, prepared)
-}
-
-// wasStartedByRequest reports whether a request is a copy of the one that last started a job. A client resends a request whose
-// answer was lost, and the job may have failed in between, so the copy must not run the job again.
-func wasStartedByRequest(sj *state.Job, requestID string) bool {
-	return requestID != "" && sj.Settings.RequestId == requestID
-}
-
-// buildRetryInfo returns the facts that decide whether a job is continued.
-func (l *leader) buildRetryInfo(sj *state.Job) retries.Job {
-	job := retries.Job{Identity: sj.Settings.Identity, Committed: sj.Phase == state.PhaseDone}
-	job.Status, _ = l.buildJobView(sj.ID) // the ledger knows the job, so this can't fail
-	lacksRecords := sj.CanReopen() || sj.IsResultConsumedOnRead() && sj.HasBadRecords()
-	job.Complete = job.Committed && !lacksRecords
-	if key := l.ledger.State().SubmissionKey(sj.Settings.User, sj.SubmissionKey); key != nil && !key.IsTemporary {
-		job.Key = sj.SubmissionKey
-	}
-	if sj.SupersededBy != 0 {
-		job.SupersededBy = l.jobIDs.format(sj.SupersededBy)
-	}
-	if sj.IsResultConsumedOnRead() {
-		job.Obstacle = "it has kept no results (--keep 0)"
-	} else if !sj.CanReopen() && !sj.IsIncremental() {
-		job.Obstacle = "it ended during its upload or its commit, or was only to be planned"
-	}
-	return job
-}
-
-// checkRetriable returns an error if a job has ended, and can't be retried.
-func (l *leader) checkRetriable(sj *state.Job) error {
-	_, err := retries.Decide(retries.ByUser, nil, l.buildRetryInfo(sj))
-	return err
-}
-
-// resolveExistingKey answers a submission whose key is in use, and returns what is left to do for it.
-func (l *leader) resolveExistingKey(e ledger.JobSubmitted) (*pb.SubmitJobResponse, retries.Action, error) {
-	key := l.ledger.State().SubmissionKey(e.Settings.User, e.Key)
-	forgotten := &pb.Job{Id: l.jobIDs.format(key.Job), User: key.User, State: pb.JobState_JOB_STATE_DONE}
-	job := retries.Job{Status: forgotten, Identity: key.JobIdentity, Complete: key.JobSucceeded, Gone: true}
-	isResend := e.IsTemporaryKey || key.RequestID != "" && key.RequestID == e.Settings.RequestId
-	originalHash := key.RequestHash
-	if sj := l.ledger.State().Job(key.Job); sj != nil {
-		job = l.buildRetryInfo(sj)
-		if wasStartedByRequest(sj, e.Settings.RequestId) {
-			isResend = true
-			originalHash = sj.Settings.RequestHash
-		}
-	}
-	if isResend && originalHash != 0 && originalHash != e.Settings.RequestHash {
-		return nil, retries.Refuse, rpc.Refusal(api.Invalid, note.RequestIDReused.New("job", l.jobIDs.format(key.Job)))
-	}
-
-	job.Key = e.Key
-	request := retries.ByKey
-	if isResend || e.Settings.IsStream {
-		request = retries.ByResend
-	}
-	if e.IsTemporaryKey && key.IsTemporary { // a request ID keeps no identity, and its hash has been compared
-		job.Identity = e.Settings.Identity
-	}
-	action, err := retries.Decide(request, e.Settings.Identity, job)
-	return &pb.SubmitJobResponse{Job: job.Status, Existed: true, Forgotten: job.Gone}, action, err
-}
-
-// retryKeyedJob retries the job that has a submission's key, with the submission's limits, variables and code, and
-// fills in the response. A running job stays as it is.
-func (l *leader) retryKeyedJob(
-	ctx context.Context, id model.JobID, r *pb.SubmitJobRequest, requestHash uint64, response *pb.SubmitJobResponse,
-) error {
-	retry := &pb.RetryJobRequest{Like: r.GetSpec(), Programs: r.GetUploads(), User: r.GetUser(), RequestId: r.GetRequestId()}
-	prepared, err := l.prepareRetry(ctx, id, retry)
-	if err != nil {
-		return err
-	}
-	if prepared.wasJobLive || !api.Ended(response.Job.State) {
-		response.ChangesIgnored = prepared.Revision != nil
-		return nil
-	}
-	prepared.RequestHash = requestHash
-	response.Retry, err = l.applyRetry(ctx, prepared)
-	response.Job = response.Retry.GetJob()
-	return err
-}
-
-// completeJobOrRefusal answers a keyed submission whose job could not be continued. If the job has become complete since
-// the submission arrived, it returns that job. Otherwise it returns the refusal.
-func (l *leader) completeJobOrRefusal(ctx context.Context, id model.JobID, refusal error) (*pb.SubmitJobResponse, error) {
-	return callLoopWithJob(ctx, l, id, func(sj *state.Job) (*pb.SubmitJobResponse, error) {
-		job := l.buildRetryInfo(sj)
-		if !job.Complete {
-			return nil, refusal
-		}
-		return &pb.SubmitJobResponse{Job: job.Status, Existed: true}, nil
-	})
 }
 
 // applyRetry applies a change to an ended job and reopens it.
@@ -236,85 +140,34 @@ func (l *leader) buildRetryResponse(sj *state.Job, retry *preparedRetry) (*pb.Re
 	return response, err
 }
 
-// checkResultReplaceable refuses a retry if it would have to replace results that can't be withdrawn, such as messages in a
-// topic. The planner makes the remaining checks, which need access to the destination.
-func checkResultReplaceable(sj *state.Job) error {
-	if !sj.CanReopen() || sj.OutputRepairMode() != workpb.RepairMode_REPAIR_MODE_REPLACE {
-		return nil
-	}
-	var obstacle string
-	spec := wire.DecodeSpec(sj.EncodedSpec)
-	switch out := endpoint.OutputOf(spec.GetSink()); {
-	case retrySkipsCommittedFiles(sj, spec):
-		return checkNamedFilesRetry(sj, spec)
-	case out.Commit == endpoint.Messages:
-		obstacle = out.Name + " can't take messages back"
-	case out.Commit == endpoint.Rows && !out.Upserts && endpoint.IfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
-		obstacle = "its rows can't be found in a shared table without a key"
-	default:
-		return nil
-	}
-	return rpc.Errorf(api.Conflict, "a retry would write the job's whole result again, because the job combines batches, but %s: "+
-		"run the records that were sent to the dead letters as a new job", obstacle)
+// checkRetriable returns an error if a job has ended, and can't be retried.
+func (l *leader) checkRetriable(sj *state.Job) error {
+	_, err := retries.Decide(retries.ByUser, nil, l.buildRetryInfo(sj))
+	return err
 }
 
-// retrySkipsCommittedFiles reports whether a retry reruns a stage that writes one named output file per item, and has
-// already committed some of these files. The retry can't replace committed files, so it skips the items that
-// produced them.
-func retrySkipsCommittedFiles(sj *state.Job, spec *pb.JobSpec) bool {
-	if len(sj.OutputCommits) == 0 || jobspec.NamingStage(spec) == nil {
-		return false
+// buildRetryInfo returns the facts that decide whether a job is continued.
+func (l *leader) buildRetryInfo(sj *state.Job) retries.Job {
+	job := retries.Job{Identity: sj.Settings.Identity, Committed: sj.Phase == state.PhaseDone}
+	job.Status, _ = l.buildJobView(sj.ID) // the ledger knows the job, so this can't fail
+	lacksRecords := sj.CanReopen() || sj.IsResultConsumedOnRead() && sj.HasBadRecords()
+	job.Complete = job.Committed && !lacksRecords
+	if key := l.ledger.State().SubmissionKey(sj.Settings.User, sj.SubmissionKey); key != nil && !key.IsTemporary {
+		job.Key = sj.SubmissionKey
 	}
-	stage, _ := sj.LastStageRepeatingCalls()
-	return stage > 0
+	if sj.SupersededBy != 0 {
+		job.SupersededBy = l.jobIDs.format(sj.SupersededBy)
+	}
+	if sj.IsResultConsumedOnRead() {
+		job.Obstacle = "it has kept no results (--keep 0)"
+	} else if !sj.CanReopen() && !sj.IsIncremental() {
+		job.Obstacle = "it ended during its upload or its commit, or was only to be planned"
+	}
+	return job
 }
 
-// checkNamedFilesRetry checks a retry that skips the items whose output files exist (see retrySkipsCommittedFiles). It refuses
-// the retry if an existing file may have come from another item or another job, because the wrong item would then
-// be skipped.
-func checkNamedFilesRetry(sj *state.Job, spec *pb.JobSpec) error {
-	const refusal = "a retry can't complete the job's named files, because %s: repeat its command with %s"
-	switch _, onlyGrows := sj.LastStageRepeatingCalls(); {
-	case jobspec.NumbersNamedInvocations(spec):
-		return rpc.Errorf(api.Conflict, refusal, "the new items would change the numbers at {#}", "another output folder")
-	case jobspec.SkipsExisting(spec):
-	case !onlyGrows:
-		return rpc.Errorf(api.Conflict, refusal, "the earlier items may change", "--skip-existing, which keeps their files, or with another output folder")
-	case jobspec.IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
-		return rpc.Errorf(api.Conflict, refusal, "it can't tell them from those of other jobs", "--skip-existing in place of --append")
-	}
-	return nil
-}
-
-// specWithSkipExisting returns a copy of the spec that skips each item whose output file already exists. The spec must
-// write named files.
-func specWithSkipExisting(spec *pb.JobSpec) *pb.JobSpec {
-	spec = model.ShallowCopy(spec)
-	spec.Sink = proto.CloneOf(spec.Sink)
-	spec.Sink.Files.IfExists = pb.IfExists_IF_EXISTS_SKIP_EXISTING
-	return spec
-}
-
-// keepsUncommittedFiles reports whether an ended job has uncommitted output files that must be kept for a retry.
-func keepsUncommittedFiles(sj *state.Job) bool {
-	if sj == nil || sj.Settings.IsStream {
-		return false
-	}
-	return (sj.SuspendedRetry != nil || sj.IsResumable && sj.HasReusableProgress()) && wire.HasExternalOutput(sj.EncodedSpec)
-}
-
-// notifySessionOfJobEnd tells a worker that a job has ended. It does nothing if the worker holds no data for the job.
-func (l *leader) notifySessionOfJobEnd(s *session, id model.JobID) {
-	if _, known := s.knownJobs[id]; !known {
-		return
-	}
-	switch out := l.pendingMessageFor(s.worker, s.id); {
-	case out == nil:
-	case keepsUncommittedFiles(l.ledger.State().Job(id)):
-		s.knownJobs[id].isPartner = false
-		out.StoppedJobs = append(out.StoppedJobs, uint64(id))
-	default:
-		delete(s.knownJobs, id)
-		out.EndedJobs = append(out.EndedJobs, uint64(id))
-	}
+// wasStartedByRequest reports whether a request is a copy of the one that last started a job. A client resends a request whose
+// answer was lost, and the job may have failed in between, so the copy must not run the job again.
+func wasStartedByRequest(sj *state.Job, requestID string) bool {
+	return requestID != "" && sj.Settings.RequestId == requestID
 }

@@ -16,24 +16,6 @@ type jobSubscriber struct {
 	delaysJobExpiry bool          // the stream is a read that delays the job's expiry
 }
 
-// trySignal signals on a channel without blocking. It does nothing if the channel is full.
-func trySignal(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
-}
-
-// awaitJobChange waits until the job changes.
-func (s *jobSubscriber) awaitJobChange(ctx context.Context) error {
-	select {
-	case <-s.jobChanged:
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
-}
-
 // serveJobStream serves a client's stream about a job. It runs the parts of the handler in separate goroutines, as
 // serveUntilFirstReturns does. The subscriber is registered before the owner goroutine serves any call from these parts. The
 // stream counts against the caller's share of the given budget. If that budget is l.readers, the stream also
@@ -86,4 +68,22 @@ func (l *leader) removeSubscriber(id model.JobID, s *jobSubscriber) {
 		l.applyEvent(ledger.ReaderClosed{Job: id})
 	}
 	delete(j.subscribers, s)
+}
+
+// awaitJobChange waits until the job changes.
+func (s *jobSubscriber) awaitJobChange(ctx context.Context) error {
+	select {
+	case <-s.jobChanged:
+		return nil
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+}
+
+// trySignal signals on a channel without blocking. It does nothing if the channel is full.
+func trySignal(c chan struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
 }

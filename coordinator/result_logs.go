@@ -70,6 +70,43 @@ func (l *leader) streamJobLogs(ctx context.Context, id model.JobID, sub *jobSubs
 	})
 }
 
+// sendNewLogPages sends the pages that were not sent yet.
+func (l *leader) sendNewLogPages(ctx context.Context, id model.JobID, sentPages map[string]bool, send func(*pb.ReadLogsResponse) error) error {
+	for object, err := range l.c.config.Store.List(ctx, output.LogPrefix(uint64(id)), "") {
+		if err != nil {
+			return storeReadError(err)
+		}
+		if sentPages[object.Name] {
+			continue
+		}
+		sentPages[object.Name] = true
+		page, err := l.readLogPage(ctx, object.Name)
+		if err != nil {
+			return err
+		}
+		if err := send(&pb.ReadLogsResponse{Page: page, Name: path.Base(object.Name)}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (l *leader) readLogPage(ctx context.Context, name string) (*pb.LogPage, error) {
+	b, err := output.ReadSingle(ctx, l.c.config.Store, name, maxLogPageBytes)
+	if errors.Is(err, store.ErrMissing) {
+		// Treat a missing page as empty. The job was removed, and streamJobLogs reports the removal.
+		return &pb.LogPage{}, nil
+	}
+	if err != nil {
+		return nil, storeReadError(err)
+	}
+	page := &pb.LogPage{}
+	if err := proto.Unmarshal(b, page); err != nil {
+		return nil, damagedOutputError(&workpb.Output{Object: name}, err)
+	}
+	return page, nil
+}
+
 // jobLogFlush tracks the workers that may still write log pages of an ended job.
 //
 // Workers buffer their logs, and programs may print while they exit, so the log is incomplete when the job ends. Each
@@ -131,41 +168,4 @@ func (l *leader) awaitLogFlush(ctx context.Context, id model.JobID) error {
 		return context.Cause(ctx)
 	}
 	return nil
-}
-
-// sendNewLogPages sends the pages that were not sent yet.
-func (l *leader) sendNewLogPages(ctx context.Context, id model.JobID, sentPages map[string]bool, send func(*pb.ReadLogsResponse) error) error {
-	for object, err := range l.c.config.Store.List(ctx, output.LogPrefix(uint64(id)), "") {
-		if err != nil {
-			return storeReadError(err)
-		}
-		if sentPages[object.Name] {
-			continue
-		}
-		sentPages[object.Name] = true
-		page, err := l.readLogPage(ctx, object.Name)
-		if err != nil {
-			return err
-		}
-		if err := send(&pb.ReadLogsResponse{Page: page, Name: path.Base(object.Name)}); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-func (l *leader) readLogPage(ctx context.Context, name string) (*pb.LogPage, error) {
-	b, err := output.ReadSingle(ctx, l.c.config.Store, name, maxLogPageBytes)
-	if errors.Is(err, store.ErrMissing) {
-		// Treat a missing page as empty. The job was removed, and streamJobLogs reports the removal.
-		return &pb.LogPage{}, nil
-	}
-	if err != nil {
-		return nil, storeReadError(err)
-	}
-	page := &pb.LogPage{}
-	if err := proto.Unmarshal(b, page); err != nil {
-		return nil, damagedOutputError(&workpb.Output{Object: name}, err)
-	}
-	return page, nil
 }

@@ -1,11 +1,8 @@
 package coordinator
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"fmt"
-	"io"
 	"strings"
 	"time"
 
@@ -13,7 +10,6 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
@@ -24,8 +20,6 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
 // A result consists of the outputs of a job's last stage, in source order. A kept result is read when the job is
@@ -86,13 +80,6 @@ type resultStream struct {
 
 	resumeToken *workpb.ResumeToken
 	unordered   *unorderedProgress // nil if the parts come in source order
-}
-
-// deliveryMark is a position in a result, together with the numbers of bytes and parts that were sent before that
-// position.
-type deliveryMark struct {
-	position             model.Position
-	sentBytes, sentParts int64
 }
 
 // resultPart is a finished range of a result, together with its output.
@@ -158,52 +145,6 @@ func (r *resultStream) run(ctx context.Context, sub *jobSubscriber) error {
 	return err
 }
 
-// explainReadError runs the function check in the owner goroutine. It returns check's error if there is one, and
-// otherwise the read's own error err. A restart, retry or removal of a job deletes objects that a reader still
-// needs. In that case, check's error explains the failure better than "object not found" does.
-func (l *leader) explainReadError(ctx context.Context, err error, check func() error) error {
-	cause, _ := callLoopUnthrottled(ctx, l, func() (error, error) { return check(), nil })
-	return cmp.Or(cause, err)
-}
-
-// checkResultUnchanged returns an error if the result has been deleted or replaced since the client began to read it. It runs in
-// the owner goroutine.
-func (r *resultStream) checkResultUnchanged() error {
-	switch sj := r.l.ledger.State().Job(r.jobID); {
-	case sj == nil:
-		return r.l.jobNotFoundError(r.jobID)
-	case r.resultVersion == nil || *r.resultVersion == sj.RequiredFacts:
-		return nil
-	// A job with a read-once result can't be retried, so it must have been restarted.
-	case sj.Settings.ReadOnce:
-		return rpc.Restarted(r.l.jobIDs.format(r.jobID))
-	}
-	return rpc.Errorf(api.Conflict, "a retry of dead letters changed the result of job %s while you were reading it; read it again", r.l.jobIDs.format(r.jobID))
-}
-
-// reportProgress passes the reader's progress to the ledger, unless the result being read has been discarded.
-func (r *resultStream) reportProgress(e ledger.Event) {
-	r.l.enqueueUncancellable(func() {
-		if r.checkResultUnchanged() == nil {
-			r.l.applyEvent(e)
-		}
-	})
-}
-
-// checkResultReadable returns an error if a job has no result that a client can read.
-func (l *leader) checkResultReadable(sj *state.Job) error {
-	switch {
-	case sj.PlanOnly:
-		return rpc.Errorf(api.Conflict, "job %s was only planned: it has no result", l.jobIDs.format(sj.ID))
-	case wire.HasExternalOutput(sj.EncodedSpec):
-		if to := wire.DecodeSpec(sj.EncodedSpec).GetSink(); to.GetFiles() == nil {
-			return rpc.Errorf(api.Conflict, "the result of job %s goes to %s; read it there", l.jobIDs.format(sj.ID), jobspec.Destination(to))
-		}
-		return rpc.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.jobIDs.format(sj.ID), wire.DecodeSpec(sj.EncodedSpec).GetSink().GetFiles().GetFolder())
-	}
-	return nil
-}
-
 // takeNextSegment returns the next piece of the result. It runs in the owner goroutine.
 func (r *resultStream) takeNextSegment() (resultSegment, error) {
 	if err := r.checkResultUnchanged(); err != nil {
@@ -259,24 +200,6 @@ func (r *resultStream) takeNextSegment() (resultSegment, error) {
 	return segment, nil
 }
 
-// explainIncompleteResult says what the result of an incomplete job lacks.
-func explainIncompleteResult(sj *state.Job) string {
-	var reasons []string
-	if failed := sj.BadRecordCount(); failed > 0 {
-		var items int64
-		for _, stage := range sj.Stages {
-			if stage != nil && stage.AllRoundTotals().Counters.GetRecordsSkipped() > 0 {
-				items += stage.AllRoundTotals().Counters.GetRecordsIn()
-			}
-		}
-		reasons = append(reasons, fmt.Sprintf("%s failed, out of %d", placement.FormatCount(int(failed), "item", "items"), max(items, failed)))
-	}
-	if sj.HasSkippedInput() {
-		reasons = append(reasons, "the job has skipped input that needs your decision (see its notes)")
-	}
-	return strings.Join(reasons, ", and ")
-}
-
 // initAndCheckPosition sets the position at which the read starts, and checks that the result still exists from that position on.
 func (r *resultStream) initAndCheckPosition(sj *state.Job) error {
 	if !r.isPositionSet {
@@ -327,35 +250,6 @@ func (r *resultStream) sendSegment(ctx context.Context, segment resultSegment) e
 	return nil
 }
 
-// releaseRemainingParts deletes the remaining parts of a read-once result, unless the client has resumed reading meanwhile.
-func (l *leader) releaseRemainingParts(all ledger.ResultConsumed) {
-	if sj := l.ledger.State().Job(all.Job); sj != nil && !sj.HasReaders {
-		l.applyEvent(all)
-	}
-}
-
-// releaseDeliveredParts is called after a part was sent. It lets the ledger delete the earlier parts that can no longer
-// be in flight, because the client must have read them.
-func (r *resultStream) releaseDeliveredParts(to model.Position) {
-	r.sentParts++
-	last := deliveryMark{}
-	if n := len(r.unreleasedMarks); n > 0 {
-		last = r.unreleasedMarks[n-1]
-	}
-	if r.sentBytes-last.sentBytes < releaseGroupBytes && r.sentParts-last.sentParts < maxPartsPerGroup {
-		return
-	}
-	r.unreleasedMarks = append(r.unreleasedMarks, deliveryMark{to, r.sentBytes, r.sentParts})
-	n := 0
-	for n < len(r.unreleasedMarks) && (r.sentBytes-r.unreleasedMarks[n].sentBytes >= maxBytesInFlight || r.sentParts-r.unreleasedMarks[n].sentParts >= maxPartsInFlight) {
-		n++
-	}
-	if n > 0 {
-		r.reportProgress(ledger.ResultConsumed{Job: r.jobID, To: r.unreleasedMarks[n-1].position})
-		r.unreleasedMarks = r.unreleasedMarks[n:]
-	}
-}
-
 // sendPart writes a part, and returns the position up to which all parts are written.
 func (r *resultStream) sendPart(ctx context.Context, p resultPart) (model.Position, error) {
 	if r.unordered == nil {
@@ -388,90 +282,61 @@ func (r *resultStream) sendPartOutputs(ctx context.Context, p resultPart, before
 	})
 }
 
-// frameBuffer holds one frame on its way to a client. It reserves memory for the frame and for the gRPC messages
-// that carry the frame.
-type frameBuffer struct {
-	budget        *admission.Budget
-	caller        string
-	reservedBytes int64 // bytes reserved
-	frame         []byte
-}
-
-func (c *Coordinator) newFrameBuffer(ctx context.Context) frameBuffer {
-	return frameBuffer{budget: c.transitMemory, caller: admission.CallerName(ctx)}
-}
-
-// readFrame returns the next frame, after waiting for enough memory to hold it. A nil frame marks the end of an output.
-func (b *frameBuffer) readFrame(ctx context.Context, from *output.Reader) ([]byte, error) {
-	n, err := from.Frame()
-	if err != nil || n == 0 {
-		return nil, err
-	}
-	if need := n + 2*maxChunkBytes; need > b.reservedBytes {
-		b.release()
-		if err := b.budget.Acquire(ctx, b.caller, need); err != nil {
-			return nil, err
-		}
-		b.reservedBytes = need
-	}
-	b.frame, err = from.Rest(b.frame)
-	return b.frame, err
-}
-
-func (b *frameBuffer) release() {
-	if b.reservedBytes > 0 {
-		b.budget.Release(b.caller, b.reservedBytes)
-		b.reservedBytes = 0
-		b.frame = nil
-	}
-}
-
-// forEachFrame passes each frame of an output to the function take. After the last frame of each batch, it passes nil.
-func (c *Coordinator) forEachFrame(ctx context.Context, o *workpb.Output, buffer *frameBuffer, visit func(frame []byte) error) error {
-	frames, err := output.Open(ctx, c.config.Store, o)
-	if err != nil {
-		return checkEndOfOutput(o, 0, err)
-	}
-	defer frames.Close()
-	for n := int64(0); ; {
-		frame, err := buffer.readFrame(ctx, frames)
-		if err != nil {
-			return checkEndOfOutput(o, n, err)
-		}
-		if frame == nil {
-			n++
-		}
-		if err := visit(frame); err != nil {
-			return err
-		}
-	}
-}
-
-// checkEndOfOutput converts the error that ended the read of a stored output. It returns nil if the read reached the end
-// cleanly and found the expected number of batch outputs.
-func checkEndOfOutput(o *workpb.Output, outputs int64, err error) error {
+// checkResultReadable returns an error if a job has no result that a client can read.
+func (l *leader) checkResultReadable(sj *state.Job) error {
 	switch {
-	case err == io.EOF && outputs == o.BatchCount:
+	case sj.PlanOnly:
+		return rpc.Errorf(api.Conflict, "job %s was only planned: it has no result", l.jobIDs.format(sj.ID))
+	case wire.HasExternalOutput(sj.EncodedSpec):
+		if to := wire.DecodeSpec(sj.EncodedSpec).GetSink(); to.GetFiles() == nil {
+			return rpc.Errorf(api.Conflict, "the result of job %s goes to %s; read it there", l.jobIDs.format(sj.ID), jobspec.Destination(to))
+		}
+		return rpc.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.jobIDs.format(sj.ID), wire.DecodeSpec(sj.EncodedSpec).GetSink().GetFiles().GetFolder())
+	}
+	return nil
+}
+
+// checkResultUnchanged returns an error if the result has been deleted or replaced since the client began to read it. It runs in
+// the owner goroutine.
+func (r *resultStream) checkResultUnchanged() error {
+	switch sj := r.l.ledger.State().Job(r.jobID); {
+	case sj == nil:
+		return r.l.jobNotFoundError(r.jobID)
+	case r.resultVersion == nil || *r.resultVersion == sj.RequiredFacts:
 		return nil
-	case err == io.EOF:
-		return damagedOutputError(o, fmt.Errorf("it has %d outputs in place of %d", outputs, o.BatchCount))
-	case errors.Is(err, store.ErrMissing):
-		return damagedOutputError(o, errors.New("it is gone from the store"))
-	case api.CodeOf(err) == api.Full:
-		return err
+	// A job with a read-once result can't be retried, so it must have been restarted.
+	case sj.Settings.ReadOnce:
+		return rpc.Restarted(r.l.jobIDs.format(r.jobID))
 	}
-	return storeReadError(err)
+	return rpc.Errorf(api.Conflict, "a retry of dead letters changed the result of job %s while you were reading it; read it again", r.l.jobIDs.format(r.jobID))
 }
 
-// storeReadError converts an error from reading the store into an API error. The error's code makes the client retry,
-// unless the object is damaged.
-func storeReadError(err error) error {
-	if d, ok := errors.AsType[*store.Damage](err); ok {
-		return rpc.Errorf(api.Internal, "part of the job's output can't be read: %v; %s", d, store.DamageAdvice)
+// explainIncompleteResult says what the result of an incomplete job lacks.
+func explainIncompleteResult(sj *state.Job) string {
+	var reasons []string
+	if failed := sj.BadRecordCount(); failed > 0 {
+		var items int64
+		for _, stage := range sj.Stages {
+			if stage != nil && stage.AllRoundTotals().Counters.GetRecordsSkipped() > 0 {
+				items += stage.AllRoundTotals().Counters.GetRecordsIn()
+			}
+		}
+		reasons = append(reasons, fmt.Sprintf("%s failed, out of %d", placement.FormatCount(int(failed), "item", "items"), max(items, failed)))
 	}
-	return rpc.Errorf(api.Unavailable, "the job's output could not be read: %v; read it again", err)
+	if sj.HasSkippedInput() {
+		reasons = append(reasons, "the job has skipped input that needs your decision (see its notes)")
+	}
+	return strings.Join(reasons, ", and ")
 }
 
-func damagedOutputError(o *workpb.Output, cause error) error {
-	return rpc.Errorf(api.Internal, "part of the job's output can't be read: object %q: %v; submit the job again", o.Object, cause)
+// jobOutcomeError returns the error that a client gets when it reads the result of a failed or cancelled job. It returns
+// nil for other jobs.
+func jobOutcomeError(view *pb.Job) error {
+	switch view.GetState() {
+	case pb.JobState_JOB_STATE_FAILED:
+		return &api.Error{Code: api.Failed, Message: view.GetFailure().GetMessage(), Failure: view.GetFailure()}
+	case pb.JobState_JOB_STATE_CANCELLED:
+		return rpc.Errorf(api.Cancelled, "job %s was cancelled", view.GetId())
+	}
+	return nil
 }

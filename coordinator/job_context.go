@@ -1,0 +1,162 @@
+package coordinator
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/hex"
+	"slices"
+	"unicode/utf8"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// jobCache caches the messages that a job's leases need. It can be dropped at any time.
+type jobCache struct {
+	requiredFacts uint64 // the job's RequiredFacts when the other fields were decoded
+	spec          *pb.JobSpec
+	uploads       []*pb.Upload
+	plan          *workpb.Plan
+	// contextsByStage caches the result of cachedStageContext for each stage of the plan in the field above.
+	contextsByStage map[int]*workpb.JobContext
+	loggedWarnings  map[workerWarningKey]bool // the warnings that were logged
+}
+
+// maxPreEncodedContextBytes is a size limit in bytes. A job context up to this size is encoded once, and all workers get
+// the same bytes. The limit must stay below overflow.InlineBytes, because shorten needs to read the fields of
+// larger contexts.
+const maxPreEncodedContextBytes = 4 << 10
+
+// cachedStageContext returns a stage's context for sending to workers, and caches it. A small context is returned
+// pre-encoded, so only its fields Job, Digest and Trace can be read.
+func (j *jobEntry) cachedStageContext(stage int, sj, replaced *state.Job) *workpb.JobContext {
+	// Drop the cache if the job was retried or restarted, or has begun a new round.
+	if j.requiredFacts != sj.RequiredFacts {
+		j.jobCache = jobCache{requiredFacts: sj.RequiredFacts}
+	}
+	// Drop the contexts if the job was planned or replanned.
+	if j.contextsByStage == nil || j.plan != sj.Plan {
+		j.plan = sj.Plan
+		j.contextsByStage = map[int]*workpb.JobContext{}
+	}
+	if c := j.contextsByStage[stage]; c != nil {
+		return c
+	}
+	c, body := j.buildStageContext(stage, sj, replaced)
+	// Store the encoded body as unknown fields, which protobuf sends without encoding them again.
+	if len(body) <= maxPreEncodedContextBytes {
+		c = &workpb.JobContext{Job: c.Job, Digest: c.Digest, TraceParent: c.TraceParent}
+		c.ProtoReflect().SetUnknown(body)
+	}
+	j.contextsByStage[stage] = c
+	return c
+}
+
+// buildStageContext builds the message that all leases of a stage share. Stage 0 is planning. If this job replaces another
+// job, the argument old is that job; otherwise it is nil. The result body is the message's encoding without the
+// fields Digest and Trace.
+func (j *jobEntry) buildStageContext(stage int, sj, replaced *state.Job) (c *workpb.JobContext, body []byte) {
+	if j.spec == nil {
+		j.spec = wire.DecodeSpec(sj.EncodedSpec)
+	}
+	j.cacheUploads(sj)
+	c = &workpb.JobContext{
+		Job:         uint64(j.id),
+		JobId:       j.name,
+		Spec:        j.spec,
+		PlanOnly:    sj.PlanOnly,
+		Uploads:     j.uploads,
+		RetryNumber: sj.RetryNumber(),
+	}
+	c.RepairMode = sj.OutputRepairMode()
+	c.EarlierCommits = sj.OutputCommits
+	if retrySkipsCommittedFiles(sj, j.spec) {
+		c.Spec = specWithSkipExisting(j.spec)
+	}
+	c.Overflow = sj.SpecOverflow()
+	c.User = sj.Settings.User
+	if first := sj.Settings.WriterJob; first != 0 {
+		c.WriterId = j.jobIDs.format(model.JobID(first))
+	}
+	if limits := sj.Settings.PlannedLimits; limits != nil && (stage == 0 || sj.StagePlan(stage).Replans) {
+		c.Spec = model.ShallowCopy(c.Spec)
+		c.Spec.Limits = limits
+		c.PlannedStepLimits = sj.Settings.PlannedStepLimits
+	}
+	if stage == 0 || model.IsScanStage(sj.StagePlan(stage)) {
+		c.FileList = wire.FileListWithoutLayout(sj.Plan)
+	}
+	if stage == 0 {
+		c.Plan = inheritedPlan(sj, replaced)
+		c.NoAsyncFunctions = sj.Settings.NoAsyncFunctions
+		c.Widenings = sj.TypeWideningFailure.GetWidenings()
+		c.Groups = slices.DeleteFunc(slices.Clone(sj.Settings.Groups), func(name string) bool { return !utf8.ValidString(name) })
+		// A retry uses a file list only if the first plan did, so that the two plans can be compared.
+		c.MayUseFileList = sj.Plan == nil || sj.Plan.FileList != nil
+	} else {
+		c.Plan = wire.CopyPlanWithoutInputs(sj.Plan, nil)
+		c.Stage = sj.StagePlan(stage)
+		c.IsRetriable = c.Stage.GetCommits() && sj.CanRetryDeadLetters()
+	}
+	if c.Stage.GetCommits() {
+		c.IsIncomplete = sj.IsResultIncomplete()
+		c.OmittedRecords = sj.BookmarkOmissions()
+	}
+	// If the bookmark records the values of earlier runs, stage 1 of a retried job checks the files that hold
+	// these values.
+	readsValues := stage == 1 && protocol.HasValues(sj.Plan.GetBookmark())
+	if (c.Stage.GetCommits() || readsValues) && sj.ReopenedAt != 0 {
+		c.SubmittedUnixNanos = int64(sj.SubmittedAt.Add(j.wallClockSkew))
+	}
+	if step := model.RepeatStep(c.Stage); step != nil {
+		c.Stage = proto.CloneOf(c.Stage)
+		model.RepeatStep(c.Stage).Round = sj.CurrentRound(step)
+	} else if c.GetStage().GetReplans() {
+		c.Plan.Stages = sj.Plan.Stages
+	}
+	body = model.MustMarshal(c)
+	sum := sha256.Sum256(body)
+	c.Digest = hex.EncodeToString(sum[:])
+	c.TraceParent = j.trace.traceParent
+	return c, body
+}
+
+// inheritedPlan returns the parts of earlier plans that a job's planner must keep, or nil. The argument old is the job
+// that this job replaces, or nil.
+func inheritedPlan(sj, replaced *state.Job) (kept *workpb.Plan) {
+	// Send the plan of the replaced job, so that the new job keeps its column types.
+	if replaced != nil && replaced.Plan != nil {
+		kept = wire.CopyPlanWithoutInputs(replaced.Plan, nil)
+	}
+	// An earlier commit has changed the output folder. Send parts of the first plan, so that the retry still gets
+	// the same stages.
+	if len(sj.OutputCommits) > 0 {
+		kept = &workpb.Plan{FileEncoding: sj.Plan.GetFileEncoding(), Bookmark: sj.Plan.GetBookmark()}
+		// Keep the first plan's partitions too, because the topics may have changed since then.
+		if p := sj.Plan; len(p.GetPartitions()) > 0 {
+			kept.Partitions = p.Partitions
+			kept.Format = p.Format
+			kept.Columns = p.Columns
+		}
+	}
+	// Pin the snapshots of the tables, which may have changed since the first plan.
+	if pinned := slices.Concat(sj.Plan.GetSnapshots(), sj.PinnedTableSnapshots); len(pinned) > 0 {
+		kept = cmp.Or(kept, &workpb.Plan{})
+		kept.Snapshots = pinned
+		kept.LakeSchema = sj.Plan.GetLakeSchema()
+	}
+	return kept
+}
+
+// cacheUploads decodes and caches the list of files that the job's client uploads.
+func (j *jobEntry) cacheUploads(sj *state.Job) {
+	if j.uploads == nil && len(sj.EncodedUploads) > 0 {
+		j.uploads = wire.DecodeUploads(sj.EncodedUploads)
+	}
+}

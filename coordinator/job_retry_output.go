@@ -1,0 +1,82 @@
+package coordinator
+
+import (
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// checkResultReplaceable refuses a retry if it would have to replace results that can't be withdrawn, such as messages in a
+// topic. The planner makes the remaining checks, which need access to the destination.
+func checkResultReplaceable(sj *state.Job) error {
+	if !sj.CanReopen() || sj.OutputRepairMode() != workpb.RepairMode_REPAIR_MODE_REPLACE {
+		return nil
+	}
+	var obstacle string
+	spec := wire.DecodeSpec(sj.EncodedSpec)
+	switch out := endpoint.OutputOf(spec.GetSink()); {
+	case retrySkipsCommittedFiles(sj, spec):
+		return checkNamedFilesRetry(sj, spec)
+	case out.Commit == endpoint.Messages:
+		obstacle = out.Name + " can't take messages back"
+	case out.Commit == endpoint.Rows && !out.Upserts && endpoint.IfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
+		obstacle = "its rows can't be found in a shared table without a key"
+	default:
+		return nil
+	}
+	return rpc.Errorf(api.Conflict, "a retry would write the job's whole result again, because the job combines batches, but %s: "+
+		"run the records that were sent to the dead letters as a new job", obstacle)
+}
+
+// retrySkipsCommittedFiles reports whether a retry reruns a stage that writes one named output file per item, and has
+// already committed some of these files. The retry can't replace committed files, so it skips the items that
+// produced them.
+func retrySkipsCommittedFiles(sj *state.Job, spec *pb.JobSpec) bool {
+	if len(sj.OutputCommits) == 0 || jobspec.NamingStage(spec) == nil {
+		return false
+	}
+	stage, _ := sj.LastStageRepeatingCalls()
+	return stage > 0
+}
+
+// checkNamedFilesRetry checks a retry that skips the items whose output files exist (see retrySkipsCommittedFiles). It refuses
+// the retry if an existing file may have come from another item or another job, because the wrong item would then
+// be skipped.
+func checkNamedFilesRetry(sj *state.Job, spec *pb.JobSpec) error {
+	const refusal = "a retry can't complete the job's named files, because %s: repeat its command with %s"
+	switch _, onlyGrows := sj.LastStageRepeatingCalls(); {
+	case jobspec.NumbersNamedInvocations(spec):
+		return rpc.Errorf(api.Conflict, refusal, "the new items would change the numbers at {#}", "another output folder")
+	case jobspec.SkipsExisting(spec):
+	case !onlyGrows:
+		return rpc.Errorf(api.Conflict, refusal, "the earlier items may change", "--skip-existing, which keeps their files, or with another output folder")
+	case jobspec.IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
+		return rpc.Errorf(api.Conflict, refusal, "it can't tell them from those of other jobs", "--skip-existing in place of --append")
+	}
+	return nil
+}
+
+// specWithSkipExisting returns a copy of the spec that skips each item whose output file already exists. The spec must
+// write named files.
+func specWithSkipExisting(spec *pb.JobSpec) *pb.JobSpec {
+	spec = model.ShallowCopy(spec)
+	spec.Sink = proto.CloneOf(spec.Sink)
+	spec.Sink.Files.IfExists = pb.IfExists_IF_EXISTS_SKIP_EXISTING
+	return spec
+}
+
+// keepsUncommittedFiles reports whether an ended job has uncommitted output files that must be kept for a retry.
+func keepsUncommittedFiles(sj *state.Job) bool {
+	if sj == nil || sj.Settings.IsStream {
+		return false
+	}
+	return (sj.SuspendedRetry != nil || sj.IsResumable && sj.HasReusableProgress()) && wire.HasExternalOutput(sj.EncodedSpec)
+}

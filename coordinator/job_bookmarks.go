@@ -20,6 +20,10 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
+// A bookmark records which input the earlier runs of an incremental job have processed. Bookmarks are objects in the
+// store rather than part of the ledger (see package bookmark). This file contains the calls that list and remove them,
+// and the checks that decide whether a client or a worker's lease may access one.
+
 // bookmarksPerPage is the maximum number of bookmarks in one ListBookmarksResponse.
 const bookmarksPerPage = 500
 
@@ -29,6 +33,7 @@ func (s *jobService) ListBookmarks(ctx context.Context, r *pb.ListBookmarksReque
 	if err != nil {
 		return nil, err
 	}
+
 	all, err := bookmark.List(ctx, s.c.config.Store)
 	if err != nil {
 		return nil, bookmarkAPIError("", err)
@@ -51,12 +56,14 @@ func (s *jobService) ListBookmarks(ctx context.Context, r *pb.ListBookmarksReque
 // RemoveBookmark deletes a bookmark, along with the ended jobs that were kept for it.
 func (s *jobService) RemoveBookmark(ctx context.Context, r *pb.RemoveBookmarkRequest) (*pb.RemoveBookmarkResponse, error) {
 	l, err := s.c.requireLeader(ctx)
-	if err == nil {
-		err = s.c.authorizeBookmark(ctx, r.GetId(), actionModify)
+	if err != nil {
+		return nil, err
 	}
-	if err == nil {
-		_, err = callLoop(ctx, l, func() (any, error) { return nil, l.removeJobsKeptForBookmark(r.GetId()) })
+	if err := s.c.authorizeBookmark(ctx, r.GetId(), actionModify); err != nil {
+		return nil, err
 	}
+
+	_, err = callLoop(ctx, l, func() (any, error) { return nil, l.removeJobsKeptForBookmark(r.GetId()) })
 	if err != nil {
 		return nil, err
 	}
@@ -64,44 +71,50 @@ func (s *jobService) RemoveBookmark(ctx context.Context, r *pb.RemoveBookmarkReq
 	return &pb.RemoveBookmarkResponse{}, bookmarkAPIError(r.GetId(), bookmark.Remove(ctx, s.c.config.Store, r.GetId()))
 }
 
-// removeJobsKeptForBookmark removes the ended jobs that are kept for a bookmark. It fails if a live job uses the bookmark.
+// removeJobsKeptForBookmark removes the ended jobs that are kept for a bookmark. It fails if a live job uses the
+// bookmark.
 func (l *leader) removeJobsKeptForBookmark(id string) error {
 	var kept []model.JobID
 	for _, sj := range l.ledger.State().Jobs {
 		switch {
-		case sj.Plan.GetBookmark().GetMarker().GetId() != id:
+		case sj.Plan.GetBookmark().GetMarker().GetId() != id: // unrelated to this bookmark
 		case !sj.Phase.HasEnded():
 			return rpc.Refusal(api.Conflict, note.BookmarkBusy.New("job", l.jobIDs.format(sj.ID)))
 		case sj.IsRetainedForBookmark():
 			kept = append(kept, sj.ID)
 		}
 	}
+
 	for _, job := range kept {
 		l.applyEvent(ledger.JobRemoved{Job: job})
 	}
 	return nil
 }
 
-// applyAndReleaseBookmark is like order, for a request that deletes the records that a job has dead-lettered. If the job is done, its
-// bookmark then stops waiting for them.
-func (s *jobService) applyAndReleaseBookmark(ctx context.Context, name string, event func(model.JobID) ledger.Event) error {
+// applyAndReleaseBookmark is like applyJobEvent, for an event that deletes a job's dead letters. If the job is done,
+// its bookmark may be waiting for a retry of those records, so the bookmark is released afterwards.
+func (s *jobService) applyAndReleaseBookmark(ctx context.Context, name string, newEvent func(model.JobID) ledger.Event) error {
 	l, id, err := s.c.resolveAndAuthorizeJob(ctx, name, actionModify)
 	if err != nil {
 		return err
 	}
-	waiting, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (*workpb.BookmarkDraft, error) {
+	draft, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (*workpb.BookmarkDraft, error) {
 		if sj.Phase != state.PhaseDone {
 			return nil, nil
 		}
 		return sj.Plan.GetBookmark(), nil
 	})
-	if err == nil {
-		_, err = s.applyJobEvent(ctx, name, event)
-	}
-	if err != nil || waiting == nil {
+	if err != nil {
 		return err
 	}
-	bookmarkID := waiting.GetMarker().GetId()
+
+	if _, err := s.applyJobEvent(ctx, name, newEvent); err != nil {
+		return err
+	}
+	if draft == nil {
+		return nil
+	}
+	bookmarkID := draft.GetMarker().GetId()
 	return bookmarkAPIError(bookmarkID, bookmark.Release(ctx, s.c.config.Store, bookmarkID, l.jobIDs.format(id)))
 }
 
@@ -111,20 +124,22 @@ func bookmarkOwnership(s *bookmarkpb.State) ownership {
 
 // authorizeBookmark returns an error unless the bookmark exists and the client may perform the action on it. Only
 // operators may access an unreadable bookmark, because its owner is unknown.
-func (c *Coordinator) authorizeBookmark(ctx context.Context, id string, act jobAction) error {
-	missing := rpc.Errorf(api.NotFound, "there is no bookmark %.80q: see millrace list --bookmarks", id)
+func (c *Coordinator) authorizeBookmark(ctx context.Context, id string, action jobAction) error {
+	errNotFound := rpc.Errorf(api.NotFound, "there is no bookmark %.80q: see millrace list --bookmarks", id)
 	if !bookmark.IsID(id) {
-		return missing
+		return errNotFound
 	}
-	s, err := bookmark.Load(ctx, c.config.Store, id)
+
+	stored, err := bookmark.Load(ctx, c.config.Store, id)
 	switch {
-	case store.IsUnreadable(err):
+	case store.IsUnreadable(err): // continue with an unknown owner
 	case err != nil:
 		return bookmarkAPIError(id, err)
-	case s.GetId() == "":
-		return missing
+	case stored.GetId() == "":
+		return errNotFound
 	}
-	if !c.config.Access.allows(ctx, bookmarkOwnership(s), act) {
+
+	if !c.config.Access.allows(ctx, bookmarkOwnership(stored), action) {
 		return rpc.Errorf(api.Forbidden, "the bookmark %s is another user's, or is damaged: ask an operator (the coordinator's --access is %s)", id, c.config.Access)
 	}
 	return nil
@@ -134,20 +149,21 @@ func (c *Coordinator) authorizeBookmark(ctx context.Context, id string, act jobA
 // doesn't check who owns the bookmark; checkBookmarkOwner does. A planning lease may access all bookmarks of the
 // job's owner, because the bookmark's ID is unknown until the planner has read it from the output.
 func leaseCoversBookmark(job *state.Job, stage int, op remote.Op, object string) bool {
-	reads := op == remote.Read || op == remote.List
+	isRead := op == remote.Read || op == remote.List
 	switch {
 	case job.PlanOnly:
-		return reads
+		return isRead
 	case job.Settings.Identity.GetBookmarkHash() == 0, stage >= len(job.Stages):
 		return false
-	case stage == 0:
+	case stage == 0: // planning
 		return true
 	case bookmark.IDOf(object) != job.Plan.GetBookmark().GetMarker().GetId():
 		return false
 	case job.Settings.IsStream || job.StagePlan(stage).Commits:
 		return true
 	}
-	return reads || op == remote.Create && bookmark.IsData(object)
+	addsData := op == remote.Create && bookmark.IsData(object)
+	return isRead || addsData
 }
 
 // checkBookmarkOwner returns an error if the bookmark and the job belong to different users. It is not enough that
@@ -155,13 +171,15 @@ func leaseCoversBookmark(job *state.Job, stage int, op remote.Op, object string)
 func (l *leader) checkBookmarkOwner(ctx context.Context, id string, job model.JobID) error {
 	owner, known := l.bookmarkOwners.Load(id)
 	if !known {
-		s, err := bookmark.Load(ctx, l.c.config.Store, id)
-		if err != nil || s.GetId() == "" {
+		stored, err := bookmark.Load(ctx, l.c.config.Store, id)
+		if err != nil || stored.GetId() == "" {
 			return bookmarkAPIError(id, err)
 		}
-		owner, _ = l.bookmarkOwners.LoadOrStore(id, s.GetOwner())
+		owner, _ = l.bookmarkOwners.LoadOrStore(id, stored.GetOwner())
 	}
-	if owned, _ := l.jobOwners.Load(job); owned == nil || owned.(ownership).user != owner {
+
+	jobOwner, _ := l.jobOwners.Load(job)
+	if jobOwner == nil || jobOwner.(ownership).user != owner {
 		return rpc.Errorf(api.Forbidden, "the bookmark %s is another user's", id)
 	}
 	return nil

@@ -19,8 +19,8 @@ func withIncremental(s *pb.JobSpec) {
 	s.Incremental, s.Bookmark, s.Source = true, "daily", &pb.Source{Files: []string{"/in"}}
 }
 
-// runJobWithBookmarkChange runs the first job of the bookmark "daily". The job's first stage adds an object to the bookmark's
-// part "totals".
+// runJobWithBookmarkChange runs the first job of the bookmark "daily". The job's first stage adds an object to the
+// bookmark's part "totals".
 func (w *testCoordinator) runJobWithBookmarkChange(f *fakeWorker, owner string) *pb.Job {
 	job, p := w.submitKept("", withIncremental), newPlan(1)
 	p.Stages, p.LeavesInput = append(p.Stages, p.Stages[0]), true

@@ -14,6 +14,10 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
+// An incremental job normally commits its bookmark together with its output. If the result goes to the client instead,
+// only the client knows when the result is safe. The bookmark therefore stays unchanged until the client has read the
+// result and calls ConfirmResult, and a client that crashes earlier receives the same input again.
+
 const (
 	// maxReceiptBytes limits ConfirmResultRequest.receipt.
 	maxReceiptBytes = 4 << 10
@@ -31,16 +35,20 @@ func (s *jobService) ConfirmResult(ctx context.Context, r *pb.ConfirmResultReque
 	if err != nil {
 		return nil, err
 	}
-	c, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (*pendingBookmarkCommit, error) { return prepareBookmarkCommit(sj, r) })
+
+	commit, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (*pendingBookmarkCommit, error) {
+		return prepareBookmarkCommit(sj, r)
+	})
 	if err != nil {
 		return nil, err
 	}
-	c.result.Changes, err = s.c.readBookmarkChanges(ctx, c.changeOutputs)
+	commit.result.Changes, err = s.c.readBookmarkChanges(ctx, commit.changeOutputs)
 	if err != nil {
 		return nil, err
 	}
-	err = bookmark.Confirm(ctx, s.c.config.Store, c.draft, c.result)
-	return &pb.ConfirmResultResponse{}, bookmarkAPIError(c.draft.GetMarker().GetId(), err)
+
+	err = bookmark.Confirm(ctx, s.c.config.Store, commit.draft, commit.result)
+	return &pb.ConfirmResultResponse{}, bookmarkAPIError(commit.draft.GetMarker().GetId(), err)
 }
 
 // pendingBookmarkCommit is a commit to a bookmark that waits until the job's client calls ConfirmResult.
@@ -50,29 +58,34 @@ type pendingBookmarkCommit struct {
 	changeOutputs []*workpb.Output
 }
 
+// prepareBookmarkCommit checks that the request may confirm the job, and collects what the commit needs from the
+// ledger. It runs on the event loop.
 func prepareBookmarkCommit(sj *state.Job, r *pb.ConfirmResultRequest) (*pendingBookmarkCommit, error) {
-	d := sj.Plan.GetBookmark()
+	draft := sj.Plan.GetBookmark()
 	user := sj.Settings.User
 	switch {
 	case !sj.IsIncremental() || wire.HasExternalOutput(sj.EncodedSpec):
 		return nil, rpc.Errorf(api.Invalid, "job %s needs no confirmation: only an incremental job without a sink does", r.GetId())
-	case sj.Phase != state.PhaseDone || d.GetMarker().GetTag() != r.GetCommit():
+	case sj.Phase != state.PhaseDone || draft.GetMarker().GetTag() != r.GetCommit():
 		return nil, rpc.Errorf(api.Conflict, "job %s is not done, or was retried since you read it: read its result again", r.GetId())
-	case d.GetOwner() != user || d.GetMarker().GetId() != bookmark.NamedID(user, wire.DecodeSpec(sj.EncodedSpec).GetBookmark()):
+	// The draft comes from a worker, so check that it names the bookmark that the job's owner asked for.
+	case draft.GetOwner() != user,
+		draft.GetMarker().GetId() != bookmark.NamedID(user, wire.DecodeSpec(sj.EncodedSpec).GetBookmark()):
 		return nil, rpc.Errorf(api.Forbidden, "a worker has planned job %s with another bookmark: tell an operator", r.GetId())
 	}
-	c := &pendingBookmarkCommit{
-		draft:  d,
+
+	commit := &pendingBookmarkCommit{
+		draft:  draft,
 		result: bookmark.Result{Receipt: r.GetReceipt(), LeftOut: sj.BookmarkOmissions()},
 	}
-	for n, stage := range sj.Stages[:sj.ResultStageIndex()] {
+	for index, stage := range sj.Stages[:sj.ResultStageIndex()] {
 		for _, span := range stage.DoneRanges.List {
-			if sj.KeepsOutputsForClient(n) && span.Value != nil {
-				c.changeOutputs = append(c.changeOutputs, span.Value)
+			if sj.KeepsOutputsForClient(index) && span.Value != nil {
+				commit.changeOutputs = append(commit.changeOutputs, span.Value)
 			}
 		}
 	}
-	return c, nil
+	return commit, nil
 }
 
 // readBookmarkChanges reads and decodes the outputs of the stages that report a job's changes to its bookmark.
@@ -80,6 +93,7 @@ func (c *Coordinator) readBookmarkChanges(ctx context.Context, outputs []*workpb
 	var data bytes.Buffer
 	buffer := c.newFrameBuffer(ctx)
 	defer buffer.release()
+
 	for _, o := range outputs {
 		err := c.forEachFrame(ctx, o, &buffer, func(frame []byte) error {
 			if data.Len()+len(frame) > maxBookmarkChangeBytes {

@@ -17,24 +17,28 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A job context contains everything that the leases of one stage have in common, such as the spec and the stage's plan.
+// The leader sends a context to each worker once, and leases refer to it by its digest, which keeps the leases small.
+// Stage 0 is the planning stage, so its context contains the planner's inputs instead of a stage's plan.
+
 // jobCache caches the messages that a job's leases need. It can be dropped at any time.
 type jobCache struct {
 	requiredFacts uint64 // the job's RequiredFacts when the other fields were decoded
 	spec          *pb.JobSpec
 	uploads       []*pb.Upload
 	plan          *workpb.Plan
-	// contextsByStage caches the result of cachedStageContext for each stage of the plan in the field above.
+	// contextsByStage caches the result of cachedStageContext for each stage of plan.
 	contextsByStage map[int]*workpb.JobContext
 	loggedWarnings  map[workerWarningKey]bool // the warnings that were logged
 }
 
-// maxPreEncodedContextBytes is a size limit in bytes. A job context up to this size is encoded once, and all workers get
-// the same bytes. The limit must stay below overflow.InlineBytes, because shorten needs to read the fields of
-// larger contexts.
+// maxPreEncodedContextBytes is the size up to which a job context is encoded only once, so that all workers get
+// the same bytes. The limit must stay below overflow.InlineBytes, because offloadLargeFields needs to read the fields
+// of larger contexts.
 const maxPreEncodedContextBytes = 4 << 10
 
 // cachedStageContext returns a stage's context for sending to workers, and caches it. A small context is returned
-// pre-encoded, so only its fields Job, Digest and Trace can be read.
+// pre-encoded, so only its fields Job, Digest and TraceParent can be read.
 func (j *jobEntry) cachedStageContext(stage int, sj, replaced *state.Job) *workpb.JobContext {
 	// Drop the cache if the job was retried or restarted, or has begun a new round.
 	if j.requiredFacts != sj.RequiredFacts {
@@ -48,6 +52,7 @@ func (j *jobEntry) cachedStageContext(stage int, sj, replaced *state.Job) *workp
 	if c := j.contextsByStage[stage]; c != nil {
 		return c
 	}
+
 	c, body := j.buildStageContext(stage, sj, replaced)
 	// Store the encoded body as unknown fields, which protobuf sends without encoding them again.
 	if len(body) <= maxPreEncodedContextBytes {
@@ -58,41 +63,45 @@ func (j *jobEntry) cachedStageContext(stage int, sj, replaced *state.Job) *workp
 	return c
 }
 
-// buildStageContext builds the message that all leases of a stage share. Stage 0 is planning. If this job replaces another
-// job, the argument old is that job; otherwise it is nil. The result body is the message's encoding without the
-// fields Digest and Trace.
+// buildStageContext builds the context of a stage. replaced is the job that this job replaces, or nil. The returned
+// body is the context's encoding without the fields Digest and TraceParent.
 func (j *jobEntry) buildStageContext(stage int, sj, replaced *state.Job) (c *workpb.JobContext, body []byte) {
 	if j.spec == nil {
 		j.spec = wire.DecodeSpec(sj.EncodedSpec)
 	}
 	j.cacheUploads(sj)
+	isPlanning := stage == 0
+
 	c = &workpb.JobContext{
-		Job:         uint64(j.id),
-		JobId:       j.name,
-		Spec:        j.spec,
-		PlanOnly:    sj.PlanOnly,
-		Uploads:     j.uploads,
-		RetryNumber: sj.RetryNumber(),
+		Job:            uint64(j.id),
+		JobId:          j.name,
+		User:           sj.Settings.User,
+		Spec:           j.spec,
+		Overflow:       sj.SpecOverflow(),
+		PlanOnly:       sj.PlanOnly,
+		Uploads:        j.uploads,
+		RetryNumber:    sj.RetryNumber(),
+		RepairMode:     sj.OutputRepairMode(),
+		EarlierCommits: sj.OutputCommits,
 	}
-	c.RepairMode = sj.OutputRepairMode()
-	c.EarlierCommits = sj.OutputCommits
 	if retrySkipsCommittedFiles(sj, j.spec) {
 		c.Spec = specWithSkipExisting(j.spec)
 	}
-	c.Overflow = sj.SpecOverflow()
-	c.User = sj.Settings.User
 	if first := sj.Settings.WriterJob; first != 0 {
 		c.WriterId = j.jobIDs.format(model.JobID(first))
 	}
-	if limits := sj.Settings.PlannedLimits; limits != nil && (stage == 0 || sj.StagePlan(stage).Replans) {
+	// A retry that keeps finished batches must be planned with the limits of the first plan.
+	if limits := sj.Settings.PlannedLimits; limits != nil && (isPlanning || sj.StagePlan(stage).Replans) {
 		c.Spec = model.ShallowCopy(c.Spec)
 		c.Spec.Limits = limits
 		c.PlannedStepLimits = sj.Settings.PlannedStepLimits
 	}
-	if stage == 0 || model.IsScanStage(sj.StagePlan(stage)) {
+
+	// Add the planner's inputs, or the part of the plan that this stage runs.
+	if isPlanning || model.IsScanStage(sj.StagePlan(stage)) {
 		c.FileList = wire.FileListWithoutLayout(sj.Plan)
 	}
-	if stage == 0 {
+	if isPlanning {
 		c.Plan = inheritedPlan(sj, replaced)
 		c.NoAsyncFunctions = sj.Settings.NoAsyncFunctions
 		c.Widenings = sj.TypeWideningFailure.GetWidenings()
@@ -104,6 +113,8 @@ func (j *jobEntry) buildStageContext(stage int, sj, replaced *state.Job) (c *wor
 		c.Stage = sj.StagePlan(stage)
 		c.IsRetriable = c.Stage.GetCommits() && sj.CanRetryDeadLetters()
 	}
+
+	// Add what only some kinds of stage need.
 	if c.Stage.GetCommits() {
 		c.IsIncomplete = sj.IsResultIncomplete()
 		c.OmittedRecords = sj.BookmarkOmissions()
@@ -120,6 +131,7 @@ func (j *jobEntry) buildStageContext(stage int, sj, replaced *state.Job) (c *wor
 	} else if c.GetStage().GetReplans() {
 		c.Plan.Stages = sj.Plan.Stages
 	}
+
 	body = model.MustMarshal(c)
 	sum := sha256.Sum256(body)
 	c.Digest = hex.EncodeToString(sum[:])
@@ -127,13 +139,14 @@ func (j *jobEntry) buildStageContext(stage int, sj, replaced *state.Job) (c *wor
 	return c, body
 }
 
-// inheritedPlan returns the parts of earlier plans that a job's planner must keep, or nil. The argument old is the job
-// that this job replaces, or nil.
+// inheritedPlan returns the parts of earlier plans that a job's planner must keep, or nil. replaced is the job that
+// this job replaces, or nil.
 func inheritedPlan(sj, replaced *state.Job) (kept *workpb.Plan) {
 	// Send the plan of the replaced job, so that the new job keeps its column types.
 	if replaced != nil && replaced.Plan != nil {
 		kept = wire.CopyPlanWithoutInputs(replaced.Plan, nil)
 	}
+
 	// An earlier commit has changed the output folder. Send parts of the first plan, so that the retry still gets
 	// the same stages.
 	if len(sj.OutputCommits) > 0 {
@@ -145,6 +158,7 @@ func inheritedPlan(sj, replaced *state.Job) (kept *workpb.Plan) {
 			kept.Columns = p.Columns
 		}
 	}
+
 	// Pin the snapshots of the tables, which may have changed since the first plan.
 	if pinned := slices.Concat(sj.Plan.GetSnapshots(), sj.PinnedTableSnapshots); len(pinned) > 0 {
 		kept = cmp.Or(kept, &workpb.Plan{})

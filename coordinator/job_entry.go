@@ -16,7 +16,8 @@ import (
 )
 
 // jobEntry is the state that the leader keeps for a job outside the ledger: the job's gRPC streams, and a cache of
-// decoded messages.
+// decoded messages. None of it is durable, so a new leader creates entries as it needs them. Only the event loop uses
+// the entries in leader.jobs.
 type jobEntry struct {
 	id              model.JobID
 	name            string
@@ -33,8 +34,8 @@ type jobEntry struct {
 	jobCache
 }
 
-// lookUpJobEntry returns the leader's entry for a job, or an error if the ledger doesn't know the job. Looking in l.jobs is
-// not enough: a forgotten job stays in that map until its removal is durable.
+// lookUpJobEntry returns the leader's entry for a job, or an error if the ledger doesn't know the job. Looking in
+// l.jobs is not enough: a forgotten job stays in that map until its removal is durable.
 func (l *leader) lookUpJobEntry(id model.JobID) (*jobEntry, error) {
 	if l.ledger.State().Job(id) == nil {
 		return nil, l.jobNotFoundError(id)
@@ -42,6 +43,7 @@ func (l *leader) lookUpJobEntry(id model.JobID) (*jobEntry, error) {
 	return l.getOrCreateJobEntry(id), nil
 }
 
+// jobNotFoundError explains why the ledger doesn't know a job: it was either never submitted, or has been forgotten.
 func (l *leader) jobNotFoundError(id model.JobID) error {
 	if id > l.ledger.State().LastJobID {
 		return rpc.Errorf(api.NotFound, "there is no job %s: it was never submitted here", l.jobIDs.format(id))
@@ -54,7 +56,13 @@ func (l *leader) jobNotFoundError(id model.JobID) error {
 func (l *leader) getOrCreateJobEntry(id model.JobID) *jobEntry {
 	j := l.jobs[id]
 	if j == nil {
-		j = &jobEntry{id: id, name: l.jobIDs.format(id), jobIDs: l.jobIDs, wallClockSkew: l.ledger.State().ClockSkew, subscribers: make(map[*jobSubscriber]struct{})}
+		j = &jobEntry{
+			id:            id,
+			name:          l.jobIDs.format(id),
+			jobIDs:        l.jobIDs,
+			wallClockSkew: l.ledger.State().ClockSkew,
+			subscribers:   make(map[*jobSubscriber]struct{}),
+		}
 		l.jobs[id] = j
 	}
 	return j
@@ -62,48 +70,56 @@ func (l *leader) getOrCreateJobEntry(id model.JobID) *jobEntry {
 
 // buildJobView returns the state of a job for clients.
 func (l *leader) buildJobView(id model.JobID) (*pb.Job, error) {
-	v, ok := l.ledger.JobView(id, l.now)
+	job, ok := l.ledger.JobView(id, l.now)
 	if !ok {
 		return nil, l.jobNotFoundError(id)
 	}
-	view := wire.JobToProto(v, l.jobIDs.format(id))
-	l.addEarlierJobToView(view, v.Job)
+	view := wire.JobToProto(job, l.jobIDs.format(id))
+	l.addEarlierJobToView(view, job.Job)
+
 	if reasons := l.ledger.UnschedulableReasons(id); reasons != nil {
 		view.Notes = append(view.Notes, note.Scheduling.New("detail", "No attached worker can run it: "+placement.FormatReasons(reasons)+"."))
 	}
-	worksToDeadline := v.Settings.FinishBy > 0 && !v.Phase.HasEnded() && v.Stats.TimeLeft > 0
-	if late := l.now.Add(v.ClockSkew + v.Stats.TimeLeft).Sub(model.Time(v.Settings.FinishBy)); worksToDeadline && late > 0 {
+	hasPendingDeadline := job.Settings.FinishBy > 0 && !job.Phase.HasEnded() && job.Stats.TimeLeft > 0
+	expectedEnd := l.now.Add(job.ClockSkew + job.Stats.TimeLeft)
+	if late := expectedEnd.Sub(model.Time(job.Settings.FinishBy)); hasPendingDeadline && late > 0 {
 		view.Notes = append(view.Notes, note.Scheduling.New("detail", fmt.Sprintf("At this speed it will finish %v late (--finish-by).", placement.RoundForDisplay(late))))
 	}
 	return view, nil
 }
 
-// workerWarningKey identifies a logged warning about a worker that can't run a job or can't see the job's input. It is used
-// to log each warning only once.
+// workerWarningKey identifies a logged warning about a worker that can't run a job or can't see the job's input. It is
+// used to log each warning only once.
 type workerWarningKey struct {
 	worker model.WorkerID
 	class  model.OutcomeClass
 }
 
 // warningsByFailureClass has the log message for each failure class that deserves a warning.
-var warningsByFailureClass = map[model.OutcomeClass]string{model.ClassIneligible: "worker can't run the job", model.ClassInputMissing: "input not seen"}
+var warningsByFailureClass = map[model.OutcomeClass]string{
+	model.ClassIneligible:   "worker can't run the job",
+	model.ClassInputMissing: "input not seen",
+}
 
-// warnIfWorkerUnsuitable logs a warning if a worker can't run a job or can't see the job's input. Each warning is logged once.
-// Without it the problem would go unnoticed, because the batch simply runs on another worker.
-func (l *leader) warnIfWorkerUnsuitable(worker model.WorkerID, o *workpb.Outcome) {
-	message := warningsByFailureClass[o.Class]
+// warnIfWorkerUnsuitable logs a warning if a worker can't run a job or can't see the job's input. Each warning is
+// logged once. Without it the problem would go unnoticed, because the batch simply runs on another worker.
+func (l *leader) warnIfWorkerUnsuitable(worker model.WorkerID, outcome *workpb.Outcome) {
+	message := warningsByFailureClass[outcome.Class]
 	// With an in-process worker, no warning is needed: the job fails and reports the same reason.
 	if message == "" || l.c.config.InProcessWorker {
 		return
 	}
-	j := l.jobs[model.JobID(o.Range.GetJob())]
-	w := workerWarningKey{worker, o.Class}
-	if j == nil || j.loggedWarnings[w] {
+
+	j := l.jobs[model.JobID(outcome.Range.GetJob())]
+	key := workerWarningKey{worker: worker, class: outcome.Class}
+	if j == nil || j.loggedWarnings[key] {
 		return
 	}
 	if j.loggedWarnings == nil {
 		j.loggedWarnings = make(map[workerWarningKey]bool)
 	}
-	j.loggedWarnings[w] = true
-	l.logger.Warn(message, "job", j.name, "worker", string(worker), "reason", protocol.Clip(o.Failure.GetMessage(), protocol.MaxReasonBytes))
+	j.loggedWarnings[key] = true
+
+	l.logger.Warn(message, "job", j.name, "worker", string(worker),
+		"reason", protocol.Clip(outcome.Failure.GetMessage(), protocol.MaxReasonBytes))
 }

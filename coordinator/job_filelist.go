@@ -13,64 +13,71 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// The ledger knows the files of a large plan only by number. The functions in this file read the file names from
-// the store, for display. They run outside the owner goroutine, and omit any name that can't be read.
+// A plan with many files keeps their names in a file list in the store, so the ledger knows these files only by number.
+// The functions in this file read the names for display, and omit any name that can't be read.
+//
+// The event loop must not wait for the store, so a job's view is built in two steps. A prepareView function copies the
+// ledger's state on the event loop. It returns a second function, which the caller runs in its own goroutine to finish
+// the view.
 
 // metadataReadTimeout is the timeout for reading the names in one message.
 const metadataReadTimeout = 5 * time.Second
 
-// prepareViewWithAdvice is like prepareViewWithFileNames, but the returned function also adds advice to the job's failure. Computing the
-// advice is too slow for the owner goroutine: it searches the job's queries, which may be long or may have to be
-// read from the store.
+// prepareViewWithAdvice is like prepareViewWithFileNames, but the returned function also adds advice to the job's
+// failure. Computing the advice is too slow for the event loop, because it searches the job's queries, which may be
+// long or may have to be read from the store.
 func (l *leader) prepareViewWithAdvice(id model.JobID) (func() *pb.Job, error) {
-	named, err := l.prepareViewWithFileNames(id)
+	finishView, err := l.prepareViewWithFileNames(id)
 	if err != nil {
 		return nil, err
 	}
 	ref := newSpecRef(l.ledger.State().Job(id))
+
 	return func() *pb.Job {
-		view := named()
-		if f := view.Failure; f != nil {
+		view := finishView()
+		if failure := view.Failure; failure != nil {
 			// Ignore the error: readSpec still returns the spec, without its large fields.
 			spec, _ := l.readSpec(l.termCtx, ref)
-			f.Notes = note.Add(f.Notes, advice.ForFailure(f, spec)...)
+			failure.Notes = note.Add(failure.Notes, advice.ForFailure(failure, spec)...)
 			if !l.c.config.InProcessWorker && view.State == pb.JobState_JOB_STATE_FAILED {
-				f.Notes = note.Add(f.Notes, advice.ForCluster(view, spec)...)
+				failure.Notes = note.Add(failure.Notes, advice.ForCluster(view, spec)...)
 			}
 		}
 		return view
 	}, nil
 }
 
-// prepareViewWithFileNames returns a function that produces the current view of a job. The function adds the names of the input
-// files of a failed or slow batch. It may read these names from the store, so it must run outside the owner
-// goroutine.
+// prepareViewWithFileNames returns a function that produces the current view of a job, with the names of the input
+// files of its slow batches or its failed batch. That function must run outside the event loop.
 func (l *leader) prepareViewWithFileNames(id model.JobID) (func() *pb.Job, error) {
 	view, err := l.buildJobView(id)
 	if err != nil {
 		return nil, err
 	}
 	sj := l.ledger.State().Job(id)
+
 	if slow := view.GetStats().GetSlow(); len(slow) > 0 && sj.Plan.GetFileList() != nil {
-		v, _ := l.ledger.JobView(id, l.now)
+		ledgerView, _ := l.ledger.JobView(id, l.now)
 		list := wire.FileListWithoutLayout(sj.Plan)
 		return func() *pb.Job {
-			l.c.addFileNamesToBatches(l.termCtx, slow, list, v.SlowLeases)
+			l.c.addFileNamesToBatches(l.termCtx, slow, list, ledgerView.SlowLeases)
 			return view
 		}, nil
 	}
-	fault := sj.Failure
-	ends := wire.FailedFileListSplits(sj.Failure)
-	// If the fault has a detail from a worker, that detail already names the input.
-	if view.GetFailure() == nil || len(ends) == 0 || fault.Detail != nil {
+
+	failure := sj.Failure
+	firstAndLastSplit := wire.FailedFileListSplits(sj.Failure)
+	// If the failure has a detail from a worker, that detail already names the input.
+	if view.GetFailure() == nil || len(firstAndLastSplit) == 0 || failure.Detail != nil {
 		return func() *pb.Job { return view }, nil
 	}
 	list := wire.FileListWithoutLayout(sj.Plan)
 	return func() *pb.Job {
 		ctx, cancel := context.WithTimeout(l.termCtx, metadataReadTimeout)
 		defer cancel()
+
 		var splits []*workpb.Split
-		for split, err := range l.c.fileListReader.Splits(ctx, list, ends) {
+		for split, err := range l.c.fileListReader.Splits(ctx, list, firstAndLastSplit) {
 			if err != nil {
 				return view
 			}
@@ -79,16 +86,19 @@ func (l *leader) prepareViewWithFileNames(id model.JobID) (func() *pb.Job, error
 				break
 			}
 		}
-		named := wire.FailureWithFileNames(fault, splits)
+
+		named := wire.FailureWithFileNames(failure, splits)
 		view.Failure.Message = named.Message
 		view.Failure.Input = named.Input
 		return view
 	}, nil
 }
 
-// addFileNamesToExplanation adds file names from the store to the answer of ExplainJob. The plan gets the first fragments of its
-// file list, and each running batch gets the name of the file in which it starts.
-func (c *Coordinator) addFileNamesToExplanation(ctx context.Context, explained *workpb.ExplainJobResponse, list *workpb.FileList, running []placement.LeaseView) {
+// addFileNamesToExplanation adds file names from the store to the response of ExplainJob. The plan gets the first
+// fragments of its file list, and each running batch gets the name of the file in which it starts.
+func (c *Coordinator) addFileNamesToExplanation(
+	ctx context.Context, explained *workpb.ExplainJobResponse, list *workpb.FileList, running []placement.LeaseView,
+) {
 	ctx, cancel := context.WithTimeout(ctx, metadataReadTimeout)
 	defer cancel()
 	for f, err := range c.fileListReader.From(ctx, list, 0) {
@@ -100,11 +110,15 @@ func (c *Coordinator) addFileNamesToExplanation(ctx context.Context, explained *
 	c.addFileNamesToBatches(ctx, explained.Running, list, running)
 }
 
-// addFileNamesToBatches adds to each running batch the name of the file in which the batch starts.
-func (c *Coordinator) addFileNamesToBatches(ctx context.Context, batches []*pb.RunningBatch, list *workpb.FileList, running []placement.LeaseView) {
+// addFileNamesToBatches adds to each running batch the name of the file in which the batch starts. batches[i] must
+// describe leases[i].
+func (c *Coordinator) addFileNamesToBatches(
+	ctx context.Context, batches []*pb.RunningBatch, list *workpb.FileList, leases []placement.LeaseView,
+) {
 	ctx, cancel := context.WithTimeout(ctx, metadataReadTimeout)
 	defer cancel()
-	for i, lease := range running {
+
+	for i, lease := range leases {
 		if len(lease.FirstAndLastSplit) == 0 {
 			continue
 		}
@@ -113,7 +127,7 @@ func (c *Coordinator) addFileNamesToBatches(ctx context.Context, batches []*pb.R
 				return
 			}
 			batches[i].Place.File = f.GetName()
-			break
+			break // only the first file is needed
 		}
 	}
 }

@@ -18,8 +18,12 @@ import (
 // the log's name, so an ID from another log never matches a job of this log.
 type jobIDCodec struct{ prefix string }
 
+// jobIDPrefixLength is the number of characters before the hyphen, as in "k3f7a-12". jobIDPattern must agree with it.
+const jobIDPrefixLength = 5
+
 func newJobIDCodec(log consensus.LogName) jobIDCodec {
-	return jobIDCodec{strings.ToLower(base32.StdEncoding.EncodeToString(log[:])[:5]) + "-"}
+	encoded := base32.StdEncoding.EncodeToString(log[:])
+	return jobIDCodec{prefix: strings.ToLower(encoded[:jobIDPrefixLength]) + "-"}
 }
 
 func (c jobIDCodec) format(id model.JobID) string {
@@ -41,15 +45,19 @@ var jobIDPattern = regexp.MustCompile(`^[a-z0-9]{5}-[1-9][0-9]{0,19}$`)
 
 // parse converts a job ID of this log to the job's number.
 func (c jobIDCodec) parse(name string) (model.JobID, error) {
-	digits, ours := strings.CutPrefix(name, c.prefix)
-	id, err := strconv.ParseUint(digits, 10, 64)
-	switch {
-	case ours && err == nil && id > 0 && c.format(model.JobID(id)) == name:
-		return model.JobID(id), nil
-	case !ours && jobIDPattern.MatchString(name):
+	digits, hasOurPrefix := strings.CutPrefix(name, c.prefix)
+	if !hasOurPrefix && jobIDPattern.MatchString(name) {
 		return 0, rpc.Errorf(api.NotFound, "there is no job %s: it is not in the store that this coordinator uses; the IDs of its jobs look like %s", name, c.format(1))
 	}
-	return 0, rpc.Errorf(api.NotFound, "there is no job %s: the IDs of this coordinator's jobs look like %s", protocol.Clip(strconv.Quote(name), maxQuotedNameBytes), c.format(1))
+
+	number, err := strconv.ParseUint(digits, 10, 64)
+	id := model.JobID(number)
+	// Formatting the number again rejects a missing prefix, and other spellings such as leading zeros.
+	if err != nil || id == 0 || c.format(id) != name {
+		quoted := protocol.Clip(strconv.Quote(name), maxQuotedNameBytes)
+		return 0, rpc.Errorf(api.NotFound, "there is no job %s: the IDs of this coordinator's jobs look like %s", quoted, c.format(1))
+	}
+	return id, nil
 }
 
 // maxQuotedNameBytes is how many bytes of an invalid name an error quotes.

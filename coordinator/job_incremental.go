@@ -16,15 +16,22 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// prepareIncrementalRetry finds the unfinished incremental job that a submission should continue, and prepares a retry of it.
-// It returns nil if there is no such job, or if the submission's limits and code can't be applied to that job.
-func (l *leader) prepareIncrementalRetry(ctx context.Context, e ledger.JobSubmitted, r *pb.SubmitJobRequest) (*preparedRetry, error) {
-	if !e.Settings.Identity.GetIncremental() {
+// Each run of an incremental job is a new job, which processes only the input that its bookmark doesn't record yet. If
+// the previous run is unfinished, the submission first continues that run, so that its finished batches are not lost.
+// SubmitJob prepares this retry in advance, and the ledger applies it together with the submission.
+
+// prepareIncrementalRetry finds the unfinished incremental job that a submission should continue, and prepares a retry
+// of it. It returns nil if there is no such job, or if the submission's limits and code can't be applied to that job.
+func (l *leader) prepareIncrementalRetry(
+	ctx context.Context, submission ledger.JobSubmitted, r *pb.SubmitJobRequest,
+) (*preparedRetry, error) {
+	if !submission.Settings.Identity.GetIncremental() {
 		return nil, nil
 	}
+
 	id, err := callLoop(ctx, l, func() (model.JobID, error) {
-		sj := l.ledger.State().FindJobToContinue(e.Settings)
-		if sj == nil || l.ledger.State().SubmissionKey(e.Settings.User, e.Key) != nil {
+		sj := l.ledger.State().FindJobToContinue(submission.Settings)
+		if sj == nil || l.ledger.State().SubmissionKey(submission.Settings.User, submission.Key) != nil {
 			return 0, nil
 		}
 		if action, err := retries.Decide(retries.ByBookmark, nil, l.buildRetryInfo(sj)); action != retries.Continue {
@@ -35,25 +42,31 @@ func (l *leader) prepareIncrementalRetry(ctx context.Context, e ledger.JobSubmit
 	if err != nil || id == 0 {
 		return nil, err
 	}
+
 	retry, err := l.prepareRetry(ctx, id, &pb.RetryJobRequest{Like: r.GetSpec(), Programs: r.GetUploads(), User: r.GetUser()})
-	switch {
-	case err != nil && slices.Contains([]api.Code{api.Invalid, api.Conflict, api.NotFound}, api.CodeOf(err)):
-		return nil, nil
-	// Don't continue the earlier job if it would need changed programs, because the client uploads them only to
-	// the new job.
-	case err != nil, retry.Revision.GetAwaitsUploads():
+	if err != nil {
+		if slices.Contains([]api.Code{api.Invalid, api.Conflict, api.NotFound}, api.CodeOf(err)) {
+			return nil, nil // the earlier job can't be continued, which is no reason to refuse the new one
+		}
 		return nil, err
 	}
+	// Don't continue the earlier job if it would need changed programs, because the client uploads them only to
+	// the new job.
+	if retry.Revision.GetAwaitsUploads() {
+		return nil, nil
+	}
+
+	// Only wait for the earlier job's cleanup here. submitToLedger applies the retry.
 	return callWhenRetryReady(ctx, l, retry, func(*state.Job) (*preparedRetry, error) { return retry, nil })
 }
 
-// isRetryUpToDate reports whether the job has stayed unchanged since the retry c was prepared.
+// isRetryUpToDate reports whether the job has stayed unchanged since the retry was prepared.
 func (l *leader) isRetryUpToDate(retry *preparedRetry) bool {
 	sj := l.ledger.State().Job(retry.Job)
 	return sj != nil && !retry.wasJobLive && sj.RequiredFacts == retry.requiredFacts
 }
 
-// addEarlierJobToView checks whether a job continues an earlier job. If so, it describes the earlier job in the view.
+// addEarlierJobToView describes in the view the earlier job that a job continues, if there is one.
 func (l *leader) addEarlierJobToView(view *pb.Job, sj *state.Job) {
 	id := model.JobID(sj.Settings.ContinuedJob)
 	if id == 0 {
@@ -61,8 +74,9 @@ func (l *leader) addEarlierJobToView(view *pb.Job, sj *state.Job) {
 	}
 	view.EarlierJob = l.jobIDs.format(id)
 	view.Notes = append(view.Notes, note.ContinuedJob.New("job", view.EarlierJob))
+
 	switch earlier := l.ledger.State().Job(id); {
-	case earlier == nil:
+	case earlier == nil: // forgotten
 	case earlier.IsResumable && view.Failure != nil && earlier.EndedAt == sj.EndedAt:
 		view.Failure.Message = "job " + view.EarlierJob + ", which this run has continued, failed again: " + view.Failure.Message
 	case earlier.Phase == state.PhaseDone && earlier.HasBadRecords():
@@ -70,8 +84,8 @@ func (l *leader) addEarlierJobToView(view *pb.Job, sj *state.Job) {
 	}
 }
 
-// hasBookmarkAdvanced reports whether another job has committed to the bookmark since the draft d was made for it.
-func (c *Coordinator) hasBookmarkAdvanced(ctx context.Context, d *workpb.BookmarkDraft) bool {
-	_, err := bookmark.Continue(ctx, c.config.Store, d)
+// hasBookmarkAdvanced reports whether another job has committed to the bookmark since the draft was made for it.
+func (c *Coordinator) hasBookmarkAdvanced(ctx context.Context, draft *workpb.BookmarkDraft) bool {
+	_, err := bookmark.Continue(ctx, c.config.Store, draft)
 	return errors.Is(err, bookmark.ErrMovedOn)
 }

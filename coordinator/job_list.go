@@ -20,20 +20,21 @@ func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.L
 		return nil, err
 	}
 	return callLoop(withAllowStale(ctx, r.GetAllowStale()), l, func() (*pb.ListJobsResponse, error) {
-		jobs, list, err := l.findJobsPage(ctx, r, maxJobsPerPage)
+		jobs, response, err := l.findJobsPage(ctx, r, maxJobsPerPage)
 		if err != nil {
 			return nil, err
 		}
 		for _, j := range jobs {
-			list.Jobs = append(list.Jobs, l.buildJobListView(ctx, j))
+			response.Jobs = append(response.Jobs, l.buildJobListView(ctx, j))
 		}
-		return list, nil
+		return response, nil
 	})
 }
 
-// findJobsPage returns one page of the matching jobs, newest first, and a response that lacks only the views of these jobs.
+// findJobsPage returns one page of the matching jobs, newest first, and a response that lacks only the views of these
+// jobs.
 func (l *leader) findJobsPage(ctx context.Context, r *pb.ListJobsRequest, maxPageSize int) ([]*state.Job, *pb.ListJobsResponse, error) {
-	before, err := l.parseJobsPageToken(r.GetPageToken())
+	previousPageEnd, err := l.parseJobsPageToken(r.GetPageToken())
 	if err != nil {
 		return nil, nil, err
 	}
@@ -41,15 +42,21 @@ func (l *leader) findJobsPage(ctx context.Context, r *pb.ListJobsRequest, maxPag
 	pageSize := min(int(cmp.Or(r.GetPageSize(), defaultJobsPerPage)), maxPageSize)
 	search := strings.ToLower(r.GetSearch())
 	skip := r.GetSkip()
+
 	var page []*state.Job
 	response := &pb.ListJobsResponse{}
 	for _, j := range slices.Backward(l.ledger.State().Jobs) {
-		if !l.matchesFilters(ctx, j, r) || search != "" && !l.matchesSearch(ctx, j, search) {
+		if !l.matchesFilters(ctx, j, r) {
 			continue
 		}
+		if search != "" && !l.matchesSearch(ctx, j, search) {
+			continue
+		}
+
+		// Keep going after the page is full, because the response counts all matching jobs.
 		response.Matching++
 		switch {
-		case j.ID >= before: // on an earlier page, or submitted since
+		case j.ID >= previousPageEnd: // on an earlier page, or submitted since
 		case skip > 0:
 			skip--
 		case len(page) < pageSize:
@@ -66,6 +73,7 @@ func (l *leader) parseJobsPageToken(token string) (model.JobID, error) {
 	if token == "" {
 		return math.MaxUint64, nil
 	}
+
 	name, err := jobPageTokens.parseToken(token)
 	if err != nil {
 		return 0, err
@@ -89,8 +97,10 @@ func (l *leader) matchesFilters(ctx context.Context, j *state.Job, r *pb.ListJob
 		return false
 	case r.GetChangeable() && !l.isCallerAllowed(ctx, j, actionModify):
 		return false
+	case r.GetWithBadRecords():
+		return j.HasBadRecords() && l.isCallerAllowed(ctx, j, actionView)
 	}
-	return !r.GetWithBadRecords() || j.HasBadRecords() && l.isCallerAllowed(ctx, j, actionView)
+	return true
 }
 
 // matchesSearch reports whether a job's ID, user or title contains the search text, which must be in lower case. It

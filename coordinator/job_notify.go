@@ -9,17 +9,23 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
+// The functions in this file run on the event loop, and carry out the ledger's orders that announce a change to a job.
+// They notify the clients that watch or read the job, and the workers that hold data for it, so that these workers can
+// release the data. A job first ends, and is later forgotten, when it expires or is removed.
+
 // handleJobChanged logs a job's new phase, and wakes its watchers and subscribers.
 func (l *leader) handleJobChanged(id model.JobID) {
 	sj := l.ledger.State().Job(id)
 	if sj == nil {
 		return
 	}
+
 	j := l.getOrCreateJobEntry(id)
 	if sj.Phase != j.lastLoggedPhase && !sj.Phase.HasEnded() {
 		l.logger.Info("job "+formatEnum(pb.JobState(sj.Phase)), "job", j.name, "fragments", sj.FragmentCount)
 	}
 	j.lastLoggedPhase = sj.Phase
+
 	for s := range j.subscribers {
 		trySignal(s.jobChanged)
 	}
@@ -27,25 +33,26 @@ func (l *leader) handleJobChanged(id model.JobID) {
 }
 
 // handleStageEnded announces the end of a stage to the workers that have had a lease of the job.
-func (l *leader) handleStageEnded(e ledger.AnnounceStageEnded) {
-	j := l.jobs[e.Job]
+func (l *leader) handleStageEnded(order ledger.AnnounceStageEnded) {
+	j := l.jobs[order.Job]
 	if j == nil {
 		return
 	}
 	for _, s := range j.sessionsWithData {
-		if out := l.pendingMessageFor(s.worker, s.id); out != nil {
-			out.EndedStages = append(out.EndedStages, &pb.Range{Job: uint64(e.Job), Stage: uint32(e.Stage)})
+		if message := l.pendingMessageFor(s.worker, s.id); message != nil {
+			message.EndedStages = append(message.EndedStages, &pb.Range{Job: uint64(order.Job), Stage: uint32(order.Stage)})
 		}
 	}
 }
 
 // handleJobEnded starts the cleanup of a job, and informs its workers and clients.
-func (l *leader) handleJobEnded(e ledger.AnnounceJobEnded) {
-	l.housekeeper.handleCleanupOrder(e)
-	l.c.overflowReader.Forget(uint64(e.Job))
-	l.expectLogFlush(e.Job)
-	l.notifyWorkersOfJobEnd(e.Job)
-	view, err := l.buildJobView(e.Job)
+func (l *leader) handleJobEnded(order ledger.AnnounceJobEnded) {
+	l.housekeeper.handleCleanupOrder(order)
+	l.c.overflowReader.Forget(uint64(order.Job))
+	l.expectLogFlush(order.Job)
+	l.notifyWorkersOfJobEnd(order.Job)
+
+	view, err := l.buildJobView(order.Job)
 	if err != nil {
 		return // the job was forgotten as soon as it ended
 	}
@@ -53,22 +60,25 @@ func (l *leader) handleJobEnded(e ledger.AnnounceJobEnded) {
 		"slot_time", view.GetStats().GetSlotTime().GetUseful().AsDuration().Round(time.Millisecond),
 		"batches", view.GetStats().GetBatchesDone(), "retries", view.GetStats().GetRetries(),
 		"elapsed", view.GetStats().GetElapsed().AsDuration().Round(time.Millisecond), "failure", view.GetFailure().GetMessage())
-	if j := l.jobs[e.Job]; j != nil {
+
+	if j := l.jobs[order.Job]; j != nil {
 		j.trace.end(view)
 		j.jobCache = jobCache{}
 		l.notifyClientsOfJobEnd(j)
 	}
 }
 
-func (l *leader) handleJobForgotten(e ledger.AnnounceJobForgotten) {
-	l.housekeeper.handleCleanupOrder(e)
-	l.logger.Info("job forgotten", "job", l.jobIDs.format(e.Job))
-	l.jobOwners.Delete(e.Job)
-	l.jobSecrets.Delete(e.Job)
-	l.notifyWorkersOfJobEnd(e.Job)
-	if j := l.jobs[e.Job]; j != nil {
+// handleJobForgotten starts the deletion of a job's remaining objects, and drops the leader's state for the job.
+func (l *leader) handleJobForgotten(order ledger.AnnounceJobForgotten) {
+	l.housekeeper.handleCleanupOrder(order)
+	l.logger.Info("job forgotten", "job", l.jobIDs.format(order.Job))
+	l.jobOwners.Delete(order.Job)
+	l.jobSecrets.Delete(order.Job)
+
+	l.notifyWorkersOfJobEnd(order.Job)
+	if j := l.jobs[order.Job]; j != nil {
 		l.notifyClientsOfJobEnd(j)
-		delete(l.jobs, e.Job)
+		delete(l.jobs, order.Job)
 	}
 }
 
@@ -78,6 +88,7 @@ func (l *leader) trackJobInSession(s *session, id model.JobID) *sentJobData {
 		return sent
 	}
 	s.knownJobs[id] = &sentJobData{contextDigestsByStage: map[uint32]string{}}
+
 	j := l.getOrCreateJobEntry(id)
 	// Remove ended sessions before the slice grows, because a long job can outlive many sessions.
 	if len(j.sessionsWithData) == cap(j.sessionsWithData) {
@@ -96,24 +107,27 @@ func (l *leader) notifyWorkersOfJobEnd(id model.JobID) {
 	for _, s := range j.sessionsWithData {
 		l.notifySessionOfJobEnd(s, id)
 	}
+	// Workers that keep files for a retry must be notified again when the job is forgotten.
 	if !keepsUncommittedFiles(l.ledger.State().Job(id)) {
 		j.sessionsWithData = nil
 	}
 }
 
 // notifySessionOfJobEnd tells a worker that a job has ended. It does nothing if the worker holds no data for the job.
+// If the job's uncommitted files are kept for a retry, the job is only reported as stopped, and the session keeps track
+// of it.
 func (l *leader) notifySessionOfJobEnd(s *session, id model.JobID) {
 	if _, known := s.knownJobs[id]; !known {
 		return
 	}
-	switch out := l.pendingMessageFor(s.worker, s.id); {
-	case out == nil:
+	switch message := l.pendingMessageFor(s.worker, s.id); {
+	case message == nil:
 	case keepsUncommittedFiles(l.ledger.State().Job(id)):
 		s.knownJobs[id].isPartner = false
-		out.StoppedJobs = append(out.StoppedJobs, uint64(id))
+		message.StoppedJobs = append(message.StoppedJobs, uint64(id))
 	default:
 		delete(s.knownJobs, id)
-		out.EndedJobs = append(out.EndedJobs, uint64(id))
+		message.EndedJobs = append(message.EndedJobs, uint64(id))
 	}
 }
 

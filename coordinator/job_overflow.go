@@ -15,6 +15,10 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
+// The log and the workers' sessions carry only small messages. Larger data is written to the store as an overflow
+// object, and the message refers to that object instead (see package overflow). This applies to large specs when they
+// are submitted, and to large job contexts and input lists when they are sent to a worker.
+
 // storeLargeSpec writes the large fields of a new job into the store. The job waits for these fields as it would for an
 // upload, so a client that gets an error can repeat its submission.
 func (l *leader) storeLargeSpec(ctx context.Context, id model.JobID, encoded []byte) error {
@@ -40,11 +44,11 @@ func (l *leader) writeOverflow(ctx context.Context, id model.JobID, prefix strin
 	return stored, err
 }
 
-// offloadLargeFields moves the large contexts and input lists of a message into the store. It runs outside the owner
-// goroutine. If the store fails or is slow, the data stays in the message.
-func (l *leader) offloadLargeFields(ctx context.Context, m *workpb.SessionResponse) {
-	write := func(job uint64, prefix string, fields proto.Message) *workpb.OverflowObject {
-		// Keep the timeout short, because the answers to heartbeats wait behind this message.
+// offloadLargeFields moves the large contexts and input lists of a message into the store. It runs outside the event
+// loop. If the store fails or is slow, the data stays in the message.
+func (l *leader) offloadLargeFields(ctx context.Context, message *workpb.SessionResponse) {
+	tryStore := func(job uint64, prefix string, fields proto.Message) *workpb.OverflowObject {
+		// Keep the timeout short, because the responses to heartbeats wait behind this message.
 		ctx, cancel := context.WithTimeout(ctx, l.c.config.LeaseDuration/4)
 		defer cancel()
 		stored, err := l.writeOverflow(ctx, model.JobID(job), prefix, model.MustMarshal(fields))
@@ -53,31 +57,45 @@ func (l *leader) offloadLargeFields(ctx context.Context, m *workpb.SessionRespon
 		}
 		return stored
 	}
-	for i, c := range m.GetJobContexts() {
-		if proto.Size(c) <= overflow.InlineBytes {
+
+	for i, jobContext := range message.GetJobContexts() {
+		if proto.Size(jobContext) <= overflow.InlineBytes {
 			continue
 		}
-		if stored := write(c.GetJob(), output.JobPrefix(c.GetJob()), c); stored != nil {
-			// Keep these fields in the message. The worker needs them to find the stored context, to spare the
-			// kept processes that the job might reuse, to recognize a stream during a drain, and to clean up after
-			// the job.
-			m.JobContexts[i] = &workpb.JobContext{
-				Digest: c.GetDigest(), Job: c.GetJob(), JobId: c.GetJobId(), RetryNumber: c.GetRetryNumber(), TraceParent: c.GetTraceParent(),
-				User: c.GetUser(), Overflow: stored,
-				Spec: &pb.JobSpec{Sink: c.GetSpec().GetSink(), KeepWarm: c.GetSpec().GetKeepWarm(), Follow: c.GetSpec().GetFollow()},
-			}
+		if stored := tryStore(jobContext.GetJob(), output.JobPrefix(jobContext.GetJob()), jobContext); stored != nil {
+			message.JobContexts[i] = contextStub(jobContext, stored)
 		}
 	}
-	for _, lease := range m.GetGrants() {
-		if len(lease.GetInputs())+len(lease.GetTableOutputs()) == 0 || proto.Size(lease) <= overflow.InlineBytes {
+
+	for _, lease := range message.GetGrants() {
+		hasInputLists := len(lease.GetInputs())+len(lease.GetTableOutputs()) > 0
+		if !hasInputLists || proto.Size(lease) <= overflow.InlineBytes {
 			continue
 		}
 		job := lease.GetRange().GetJob()
 		stage := int(lease.GetRange().GetStage())
-		lease.Overflow = write(job, output.StagePrefix(job, stage), &workpb.Lease{Inputs: lease.Inputs, TableOutputs: lease.TableOutputs})
+		inputLists := &workpb.Lease{Inputs: lease.Inputs, TableOutputs: lease.TableOutputs}
+		lease.Overflow = tryStore(job, output.StagePrefix(job, stage), inputLists)
 		if lease.Overflow != nil {
 			lease.Inputs = nil
 			lease.TableOutputs = nil
 		}
+	}
+}
+
+// contextStub returns the message that replaces a stored job context. It keeps the fields that a worker needs in order
+// to find the stored context, to spare the idle processes that the job might reuse, to recognize a stream during a
+// drain, and to clean up after the job.
+func contextStub(c *workpb.JobContext, stored *workpb.OverflowObject) *workpb.JobContext {
+	spec := c.GetSpec()
+	return &workpb.JobContext{
+		Digest:      c.GetDigest(),
+		Job:         c.GetJob(),
+		JobId:       c.GetJobId(),
+		RetryNumber: c.GetRetryNumber(),
+		TraceParent: c.GetTraceParent(),
+		User:        c.GetUser(),
+		Overflow:    stored,
+		Spec:        &pb.JobSpec{Sink: spec.GetSink(), KeepWarm: spec.GetKeepWarm(), Follow: spec.GetFollow()},
 	}
 }

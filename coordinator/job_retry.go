@@ -1,7 +1,6 @@
 package coordinator
 
 import (
-	"cmp"
 	"context"
 
 	"google.golang.org/protobuf/proto"
@@ -19,6 +18,16 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
+// A retry reopens a job that has ended, so that it runs the work that is missing from its result. The request may also
+// change the job's limits, variables or code, and such a change is called a revision. A retry has three steps:
+//
+//  1. prepareRetry validates the request and builds the revision, outside the event loop.
+//  2. callWhenRetryReady stores the revision's large fields, and waits until the ended job's cleanup is complete.
+//  3. reopenJob applies the JobRetried event on the event loop.
+//
+// Another client may retry the job between these steps. reopenJob detects this from the job's RequiredFacts, which
+// changes whenever the job is reopened or restarted.
+
 // RetryJob continues a job that has ended.
 func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.RetryJobResponse, error) {
 	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionModify)
@@ -32,6 +41,7 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	if err := checkRequestID(r.GetRequestId()); err != nil {
 		return nil, err
 	}
+
 	prepared, err := l.prepareRetry(ctx, id, r)
 	if err != nil {
 		return nil, err
@@ -45,53 +55,57 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 
 // applyRetry applies a change to an ended job and reopens it.
 func (l *leader) applyRetry(ctx context.Context, retry *preparedRetry) (*pb.RetryJobResponse, error) {
-	return callWhenRetryReady(ctx, l, retry, func(sj *state.Job) (*pb.RetryJobResponse, error) { return l.reopenJob(sj, retry) })
+	return callWhenRetryReady(ctx, l, retry, func(sj *state.Job) (*pb.RetryJobResponse, error) {
+		return l.reopenJob(sj, retry)
+	})
 }
 
-// callWhenRetryReady prepares a retry: it stores the large fields of the change, and waits until the ended job's cleanup is
-// complete. It then runs the given function in the owner goroutine.
-func callWhenRetryReady[T any](ctx context.Context, l *leader, retry *preparedRetry, do func(*state.Job) (*T, error)) (*T, error) {
+// callWhenRetryReady stores the large fields of a retry's revision, and waits until the ended job's cleanup is
+// complete. It then calls apply on the event loop. apply must return either a result or an error.
+func callWhenRetryReady[T any](ctx context.Context, l *leader, retry *preparedRetry, apply func(*state.Job) (*T, error)) (*T, error) {
 	fits, release := l.c.reserveStoreSpace(proto.Size(retry.Revision) + len(retry.encodedLargeFields))
 	defer release()
-	var err error
 	if !fits || store.Spare(l.c.config.Store) <= 0 {
-		err = errStoreFull
-	} else if retry.encodedLargeFields != nil && !retry.wasJobLive {
-		err = l.storeLargeSpec(ctx, retry.Job, retry.encodedLargeFields)
+		return nil, errStoreFull
 	}
-	for err == nil {
-		var response *T
-		var cleanedUp <-chan struct{}
-		response, err = callLoopWithJob(ctx, l, retry.Job, func(sj *state.Job) (*T, error) {
-			cleanedUp = l.jobCleanupDone(retry.Job)
-			if cleanedUp != nil {
+	if retry.encodedLargeFields != nil && !retry.wasJobLive {
+		if err := l.storeLargeSpec(ctx, retry.Job, retry.encodedLargeFields); err != nil {
+			return nil, err
+		}
+	}
+
+	for {
+		var pendingCleanup <-chan struct{}
+		result, err := callLoopWithJob(ctx, l, retry.Job, func(sj *state.Job) (*T, error) {
+			pendingCleanup = l.jobCleanupDone(retry.Job)
+			if pendingCleanup != nil {
 				return nil, nil
 			}
-			return do(sj)
+			return apply(sj)
 		})
-		if err != nil || response != nil {
-			return response, err
+		if err != nil || result != nil {
+			return result, err
 		}
+
 		select {
-		case <-cleanedUp:
+		case <-pendingCleanup:
 		case <-l.termCtx.Done():
-			err = toClientError(context.Cause(l.termCtx))
+			return nil, toClientError(context.Cause(l.termCtx))
 		case <-ctx.Done():
-			err = toClientError(context.Cause(ctx))
+			return nil, toClientError(context.Cause(ctx))
 		}
 	}
-	return nil, err
 }
 
 // jobCleanupDone returns a channel that closes when the cleanup of an ended job is complete, or nil if it is already
 // complete. A retry must wait for the cleanup, which would otherwise delete the retry's outputs.
 func (l *leader) jobCleanupDone(id model.JobID) <-chan struct{} {
 	// The job's cleanup has not started yet, but it starts before the caller gets this result. Return a closed
-	// channel, so that the caller asks again at once.
+	// channel, so that the caller checks again at once.
 	if l.dispatcher.IsJobEndPending(id) {
-		now := make(chan struct{})
-		close(now)
-		return now
+		closed := make(chan struct{})
+		close(closed)
+		return closed
 	}
 	return l.housekeeper.deletionsDone(id)
 }
@@ -105,36 +119,47 @@ func (l *leader) reopenJob(sj *state.Job, retry *preparedRetry) (*pb.RetryJobRes
 		}
 		return l.buildRetryResponse(sj, retry)
 	}
-	if hasRunSince := retry.wasJobLive || sj.RequiredFacts != retry.requiredFacts; hasRunSince && retry.Revision != nil && sj.Phase.HasEnded() {
+
+	// A revision was validated against the job as it was then, so it no longer applies if the job has run since.
+	hasRunSince := retry.wasJobLive || sj.RequiredFacts != retry.requiredFacts
+	if hasRunSince && retry.Revision != nil && sj.Phase.HasEnded() {
 		return nil, rpc.Errorf(api.Conflict, "job %s has just ended: look at it with millrace get %[1]s, and retry again", l.jobIDs.format(sj.ID))
 	}
-	if err := cmp.Or(l.checkRetriable(sj), checkResultReplaceable(sj)); err != nil {
+	if err := l.checkRetriable(sj); err != nil {
 		return nil, err
 	}
-	switch a := l.applyEvent(retry.JobRetried); {
-	case a.Code == ledger.ResponseOK:
+	if err := checkResultReplaceable(sj); err != nil {
+		return nil, err
+	}
+
+	result := l.applyEvent(retry.JobRetried)
+	switch result.Code {
+	case ledger.ResponseOK:
 		l.getOrCreateJobEntry(sj.ID).jobCache = jobCache{}
-	// This is not an error: the job is already running to finish a commit that an earlier process began.
-	case a.Code == ledger.ResponseJobRunning && l.c.config.InProcessWorker:
-	case a.Code == ledger.ResponseJobRunning && (sj.ReopenedAt == 0 || retry.Revision != nil):
-		return nil, rpc.Errorf(api.Conflict, "job %s has not ended: millrace get --watch %[1]s waits for it", l.jobIDs.format(sj.ID))
-	case a.Code != ledger.ResponseJobRunning:
-		return nil, l.refusalToError(a)
+	case ledger.ResponseJobRunning:
+		// A running job is acceptable in two cases: the request repeats the retry that is running, or the job of a
+		// local run is finishing a commit that an earlier process began.
+		repeatsRunningRetry := sj.ReopenedAt != 0 && retry.Revision == nil
+		if !repeatsRunningRetry && !l.c.config.InProcessWorker {
+			return nil, rpc.Errorf(api.Conflict, "job %s has not ended: millrace get --watch %[1]s waits for it", l.jobIDs.format(sj.ID))
+		}
+	default:
+		return nil, l.refusalToError(result)
 	}
 	return l.buildRetryResponse(sj, retry)
 }
 
-// buildRetryResponse returns the answer to the request that has reopened a job.
+// buildRetryResponse returns the response to the request that has reopened a job.
 func (l *leader) buildRetryResponse(sj *state.Job, retry *preparedRetry) (*pb.RetryJobResponse, error) {
 	view, err := l.buildJobView(sj.ID)
 	response := &pb.RetryJobResponse{Job: view, ChangedCode: retry.changedCodeFiles}
 	if sj.ProgressBeforeRetry != nil {
 		spec := wire.DecodeSpec(sj.EncodedSpec)
 		response.Folder = jobspec.Destination(spec.GetSink())
-		replaces := sj.RetryCombinesBatches() && !sj.IsIncremental() && !retrySkipsCommittedFiles(sj, spec)
-		response.Whole = response.GetFolder() != "" && replaces
-		for _, g := range sj.ProgressBeforeRetry.Stages {
-			response.Records += g.AllRoundTotals().DeadLetterCounters.GetRecordsSkipped()
+		replacesOutput := sj.RetryCombinesBatches() && !sj.IsIncremental() && !retrySkipsCommittedFiles(sj, spec)
+		response.Whole = response.GetFolder() != "" && replacesOutput
+		for _, stage := range sj.ProgressBeforeRetry.Stages {
+			response.Records += stage.AllRoundTotals().DeadLetterCounters.GetRecordsSkipped()
 		}
 	}
 	return response, err
@@ -146,18 +171,20 @@ func (l *leader) checkRetriable(sj *state.Job) error {
 	return err
 }
 
-// buildRetryInfo returns the facts that decide whether a job is continued.
+// buildRetryInfo describes a job for retries.Decide, which decides whether the job may be continued.
 func (l *leader) buildRetryInfo(sj *state.Job) retries.Job {
 	job := retries.Job{Identity: sj.Settings.Identity, Committed: sj.Phase == state.PhaseDone}
 	job.Status, _ = l.buildJobView(sj.ID) // the ledger knows the job, so this can't fail
-	lacksRecords := sj.CanReopen() || sj.IsResultConsumedOnRead() && sj.HasBadRecords()
+	lacksRecords := sj.CanReopen() || (sj.IsResultConsumedOnRead() && sj.HasBadRecords())
 	job.Complete = job.Committed && !lacksRecords
+
 	if key := l.ledger.State().SubmissionKey(sj.Settings.User, sj.SubmissionKey); key != nil && !key.IsTemporary {
 		job.Key = sj.SubmissionKey
 	}
 	if sj.SupersededBy != 0 {
 		job.SupersededBy = l.jobIDs.format(sj.SupersededBy)
 	}
+
 	if sj.IsResultConsumedOnRead() {
 		job.Obstacle = "it has kept no results (--keep 0)"
 	} else if !sj.CanReopen() && !sj.IsIncremental() {
@@ -166,8 +193,8 @@ func (l *leader) buildRetryInfo(sj *state.Job) retries.Job {
 	return job
 }
 
-// wasStartedByRequest reports whether a request is a copy of the one that last started a job. A client resends a request whose
-// answer was lost, and the job may have failed in between, so the copy must not run the job again.
+// wasStartedByRequest reports whether a request is a copy of the one that last started a job. A client resends a
+// request whose response was lost, and the job may have failed in between, so the copy must not run the job again.
 func wasStartedByRequest(sj *state.Job, requestID string) bool {
 	return requestID != "" && sj.Settings.RequestId == requestID
 }

@@ -14,20 +14,25 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// checkResultReplaceable refuses a retry if it would have to replace results that can't be withdrawn, such as messages in a
-// topic. The planner makes the remaining checks, which need access to the destination.
+// A job may have committed output before it is retried. If its batches are independent, the retry only adds the missing
+// records. If the job combines batches, as an aggregation does, the retry must instead replace the whole result, which
+// not every sink allows. This file decides whether a retry is compatible with what the job has already written.
+
+// checkResultReplaceable refuses a retry if it would have to replace results that can't be withdrawn, such as messages
+// in a topic. The planner makes the remaining checks, which need access to the destination.
 func checkResultReplaceable(sj *state.Job) error {
 	if !sj.CanReopen() || sj.OutputRepairMode() != workpb.RepairMode_REPAIR_MODE_REPLACE {
 		return nil
 	}
+
 	var obstacle string
 	spec := wire.DecodeSpec(sj.EncodedSpec)
-	switch out := endpoint.OutputOf(spec.GetSink()); {
+	switch destination := endpoint.OutputOf(spec.GetSink()); {
 	case retrySkipsCommittedFiles(sj, spec):
 		return checkNamedFilesRetry(sj, spec)
-	case out.Commit == endpoint.Messages:
-		obstacle = out.Name + " can't take messages back"
-	case out.Commit == endpoint.Rows && !out.Upserts && endpoint.IfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
+	case destination.Commit == endpoint.Messages:
+		obstacle = destination.Name + " can't take messages back"
+	case destination.Commit == endpoint.Rows && !destination.Upserts && endpoint.IfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
 		obstacle = "its rows can't be found in a shared table without a key"
 	default:
 		return nil
@@ -47,15 +52,15 @@ func retrySkipsCommittedFiles(sj *state.Job, spec *pb.JobSpec) bool {
 	return stage > 0
 }
 
-// checkNamedFilesRetry checks a retry that skips the items whose output files exist (see retrySkipsCommittedFiles). It refuses
-// the retry if an existing file may have come from another item or another job, because the wrong item would then
-// be skipped.
+// checkNamedFilesRetry checks a retry that skips the items whose output files exist (see retrySkipsCommittedFiles). It
+// refuses the retry if an existing file may have come from another item or another job, because the wrong item would
+// then be skipped.
 func checkNamedFilesRetry(sj *state.Job, spec *pb.JobSpec) error {
 	const refusal = "a retry can't complete the job's named files, because %s: repeat its command with %s"
 	switch _, onlyGrows := sj.LastStageRepeatingCalls(); {
 	case jobspec.NumbersNamedInvocations(spec):
 		return rpc.Errorf(api.Conflict, refusal, "the new items would change the numbers at {#}", "another output folder")
-	case jobspec.SkipsExisting(spec):
+	case jobspec.SkipsExisting(spec): // the user has already chosen to keep existing files
 	case !onlyGrows:
 		return rpc.Errorf(api.Conflict, refusal, "the earlier items may change", "--skip-existing, which keeps their files, or with another output folder")
 	case jobspec.IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
@@ -78,5 +83,6 @@ func keepsUncommittedFiles(sj *state.Job) bool {
 	if sj == nil || sj.Settings.IsStream {
 		return false
 	}
-	return (sj.SuspendedRetry != nil || sj.IsResumable && sj.HasReusableProgress()) && wire.HasExternalOutput(sj.EncodedSpec)
+	retryReusesOutput := sj.SuspendedRetry != nil || (sj.IsResumable && sj.HasReusableProgress())
+	return retryReusesOutput && wire.HasExternalOutput(sj.EncodedSpec)
 }

@@ -17,6 +17,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// The handlers of JobService run in gRPC's goroutines, and share one pattern. A handler resolves and authorizes the job
+// that the request names, and then uses callLoop to read the ledger or to apply an event on the event loop. Slow work,
+// such as reading the store, stays in the handler's goroutine.
+//
+// This file contains the short handlers. The others have their own files, starting with SubmitJob in job_submit.go.
+
 // Limits of requests.
 const (
 	maxCancelReasonBytes = 1_000
@@ -32,18 +38,18 @@ type jobService struct {
 	c *Coordinator
 }
 
-// resolveAndAuthorizeJob parses a job's name, checks that the caller may perform the action on the job, and returns the leader and
-// the job's ID. All calls about a job use it.
-func (c *Coordinator) resolveAndAuthorizeJob(ctx context.Context, name string, act jobAction) (*leader, model.JobID, error) {
+// resolveAndAuthorizeJob parses a job's name, checks that the caller may perform the action on the job, and returns the
+// leader and the job's ID. All calls about a job use it.
+func (c *Coordinator) resolveAndAuthorizeJob(ctx context.Context, name string, action jobAction) (*leader, model.JobID, error) {
 	l, err := c.requireLeader(ctx)
 	if err != nil {
 		return nil, 0, err
 	}
 	id, err := l.jobIDs.parse(name)
-	if err == nil {
-		err = l.authorizeJob(ctx, id, act)
+	if err != nil {
+		return nil, 0, err
 	}
-	return l, id, err
+	return l, id, l.authorizeJob(ctx, id, action)
 }
 
 // GetJob returns the state of a job.
@@ -53,11 +59,11 @@ func (s *jobService) GetJob(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJo
 	if err != nil {
 		return nil, err
 	}
-	view, err := callLoop(ctx, l, func() (func() *pb.Job, error) { return l.prepareViewWithAdvice(id) })
+	finishView, err := callLoop(ctx, l, func() (func() *pb.Job, error) { return l.prepareViewWithAdvice(id) })
 	if err != nil {
 		return nil, err
 	}
-	return &pb.GetJobResponse{Job: view()}, nil
+	return &pb.GetJobResponse{Job: finishView()}, nil
 }
 
 // WatchJob streams the state of a job, now and after every change.
@@ -66,7 +72,9 @@ func (s *jobService) WatchJob(r *pb.WatchJobRequest, stream grpc.ServerStreaming
 	if err != nil {
 		return err
 	}
-	return l.serveUntilFirstReturns(stream.Context(), l.healthyPeriod.Load().ctx, func(ctx context.Context) error { return l.streamJobUpdates(ctx, id, stream) })
+	return l.serveUntilFirstReturns(stream.Context(), l.healthyPeriod.Load().ctx, func(ctx context.Context) error {
+		return l.streamJobUpdates(ctx, id, stream)
+	})
 }
 
 // CancelJob ends a job.
@@ -74,24 +82,26 @@ func (s *jobService) CancelJob(ctx context.Context, r *pb.CancelJobRequest) (*pb
 	if len(r.GetReason()) > maxCancelReasonBytes {
 		return nil, rpc.Errorf(api.Invalid, "reason has %d bytes; at most %d are allowed", len(r.GetReason()), maxCancelReasonBytes)
 	}
-	view, err := s.applyJobEvent(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.JobCancelled{Job: id, Reason: r.GetReason()} })
+	view, err := s.applyJobEvent(ctx, r.GetId(), func(id model.JobID) ledger.Event {
+		return ledger.JobCancelled{Job: id, Reason: r.GetReason()}
+	})
 	return &pb.CancelJobResponse{Job: view}, err
 }
 
 // PauseJob stops granting leases for a job.
 func (s *jobService) PauseJob(ctx context.Context, r *pb.PauseJobRequest) (*pb.PauseJobResponse, error) {
-	view, err := s.setPaused(ctx, r.GetId(), true)
+	view, err := s.applyJobEvent(ctx, r.GetId(), func(id model.JobID) ledger.Event {
+		return ledger.JobPaused{Job: id, Paused: true}
+	})
 	return &pb.PauseJobResponse{Job: view}, err
 }
 
 // ResumeJob continues a paused job.
 func (s *jobService) ResumeJob(ctx context.Context, r *pb.ResumeJobRequest) (*pb.ResumeJobResponse, error) {
-	view, err := s.setPaused(ctx, r.GetId(), false)
+	view, err := s.applyJobEvent(ctx, r.GetId(), func(id model.JobID) ledger.Event {
+		return ledger.JobPaused{Job: id, Paused: false}
+	})
 	return &pb.ResumeJobResponse{Job: view}, err
-}
-
-func (s *jobService) setPaused(ctx context.Context, name string, paused bool) (*pb.Job, error) {
-	return s.applyJobEvent(ctx, name, func(id model.JobID) ledger.Event { return ledger.JobPaused{Job: id, Paused: paused} })
 }
 
 // RemoveJob forgets an ended job and deletes its result.
@@ -107,26 +117,28 @@ func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest
 	if err != nil {
 		return nil, err
 	}
-	var list *workpb.FileList
+
+	var fileList *workpb.FileList
 	var running []placement.LeaseView
 	explained, err := callLoop(ctx, l, func() (*workpb.ExplainJobResponse, error) {
-		v, ok := l.ledger.JobView(id, l.now)
+		view, ok := l.ledger.JobView(id, l.now)
 		if !ok {
 			return nil, l.jobNotFoundError(id)
 		}
-		explained := wire.BuildExplainResponse(v, l.ledger.WaitReasons(id))
+		explained := wire.BuildExplainResponse(view, l.ledger.WaitReasons(id))
 		if r.GetRunning() {
 			running = l.ledger.JobLeaseViews(id, maxExplainedBatches, l.now)
-			explained.Running = wire.RunningBatchesToProto(v.Plan, running)
+			explained.Running = wire.RunningBatchesToProto(view.Plan, running)
 		}
-		list = wire.FileListWithoutLayout(v.Plan)
+		fileList = wire.FileListWithoutLayout(view.Plan)
 		return explained, nil
 	})
 	if err != nil {
 		return nil, err
 	}
-	if list != nil {
-		s.c.addFileNamesToExplanation(ctx, explained, list, running)
+
+	if fileList != nil {
+		s.c.addFileNamesToExplanation(ctx, explained, fileList, running)
 	}
 	// Mask the secrets in the plan, because explanations end up in logs and bug reports.
 	explained.Plan = mask.Message(nil, explained.GetPlan())
@@ -161,31 +173,33 @@ func (s *jobService) DropDeadLetters(ctx context.Context, r *pb.DropDeadLettersR
 	return &pb.DropDeadLettersResponse{}, err
 }
 
-// applyJobEvent passes a client's request about a job to the ledger. It returns the job's new view, or nil if the request
-// has removed the job.
+// applyJobEvent passes a client's request about a job to the ledger. It returns the job's new view, or nil if the
+// request has removed the job.
 func (s *jobService) applyJobEvent(ctx context.Context, name string, newEvent func(model.JobID) ledger.Event) (*pb.Job, error) {
 	l, id, err := s.c.resolveAndAuthorizeJob(ctx, name, actionModify)
 	if err != nil {
 		return nil, err
 	}
 	return callLoop(ctx, l, func() (*pb.Job, error) {
-		e := newEvent(id)
-		err := l.refusalToError(l.applyEvent(e))
-		if _, removed := e.(ledger.JobRemoved); err != nil || removed {
+		event := newEvent(id)
+		if err := l.refusalToError(l.applyEvent(event)); err != nil {
 			return nil, err
+		}
+		if _, isRemoval := event.(ledger.JobRemoved); isRemoval {
+			return nil, nil
 		}
 		return l.buildJobView(id)
 	})
 }
 
-// refusalToError returns an error if the ledger's answer refuses the request, and nil otherwise.
-func (l *leader) refusalToError(a *ledger.Response) error {
-	name := l.jobIDs.format(a.Job)
-	switch a.Code {
+// refusalToError returns an error if the ledger's response refuses the request, and nil otherwise.
+func (l *leader) refusalToError(response *ledger.Response) error {
+	name := l.jobIDs.format(response.Job)
+	switch response.Code {
 	case ledger.ResponseOK:
 		return nil
 	case ledger.ResponseJobNotFound:
-		return l.jobNotFoundError(a.Job)
+		return l.jobNotFoundError(response.Job)
 	case ledger.ResponseBookmarkInUse:
 		return rpc.Refusal(api.Conflict, note.BookmarkBusy.New("job", name))
 	case ledger.ResponseJobRunning:
@@ -203,5 +217,5 @@ func (l *leader) refusalToError(a *ledger.Response) error {
 		return rpc.Errorf(api.Full, "you have used your share of the %d MiB for job definitions (the coordinator's --max-memory): remove finished "+
 			"jobs (millrace rm)", l.c.config.MaxMemoryBytes/memoryBudgetCount>>20)
 	}
-	return rpc.Errorf(api.Internal, "the ledger gave an answer of code %d", a.Code)
+	return rpc.Errorf(api.Internal, "the ledger gave an answer of code %d", response.Code)
 }

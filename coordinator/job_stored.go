@@ -26,33 +26,36 @@ type StoredJob struct {
 
 // ReadStoredJob reads the log in a store. It returns nil if no job was submitted there.
 func ReadStoredJob(ctx context.Context, from store.Store) (*StoredJob, error) {
-	report, s, err := replayLog(ctx, from)
+	report, ledgerState, err := replayLog(ctx, from)
 	if err != nil {
 		return nil, err
 	}
 	if !report.IsRestorable {
 		return nil, &store.Damage{Object: report.Findings[0].Object, Problem: report.Findings[0].Problem}
 	}
-	return newStoredJob(from, consensus.Cursor{LogName: report.LogName, Number: report.LastEntry, Leader: report.Leader}, s), nil
+	position := consensus.Cursor{LogName: report.LogName, Number: report.LastEntry, Leader: report.Leader}
+	return newStoredJob(from, position, ledgerState), nil
 }
 
 // AwaitStoredJob waits until the coordinator has stopped, and returns its job, or nil.
 func (c *Coordinator) AwaitStoredJob() *StoredJob {
 	<-c.loopStopped
-	place := consensus.Cursor{LogName: c.loop.ephemeralLogName, Leader: c.config.Address}
+	position := consensus.Cursor{LogName: c.loop.ephemeralLogName, Leader: c.config.Address}
 	if c.config.Durable {
-		place.LogName, place.Number = c.loop.logPosition()
+		position.LogName, position.Number = c.loop.logPosition()
 	}
-	return newStoredJob(store.Unmount(c.config.Store), place, c.loop.replica.State)
+	return newStoredJob(store.Unmount(c.config.Store), position, c.loop.replica.State)
 }
 
-func newStoredJob(jobStore store.Store, place consensus.Cursor, s *state.State) *StoredJob {
-	j := s.Job(s.LastJobID)
-	if j == nil || j.AwaitsUploads {
+// newStoredJob returns the ledger's latest job. It returns nil if there is none, or if the job's uploads are
+// incomplete.
+func newStoredJob(jobStore store.Store, position consensus.Cursor, ledgerState *state.State) *StoredJob {
+	job := ledgerState.Job(ledgerState.LastJobID)
+	if job == nil || job.AwaitsUploads {
 		return nil
 	}
-	place.Term = consensus.Term(s.CurrentTerm())
-	return &StoredJob{jobStore, place, s, j}
+	position.Term = consensus.Term(ledgerState.CurrentTerm())
+	return &StoredJob{store: jobStore, logPosition: position, ledgerState: ledgerState, job: job}
 }
 
 // Spec returns the job's spec, with the changes of its retries.
@@ -67,11 +70,12 @@ func (s *StoredJob) IsResultConsumed() bool { return s.job.IsResultConsumedOnRea
 // MayHaveCommitted reports whether the job's workers may have committed a result to the job's output.
 func (s *StoredJob) MayHaveCommitted() bool {
 	j := s.job
-	return wire.HasExternalOutput(j.EncodedSpec) && (len(j.OutputCommits) > 0 || j.Phase == state.PhaseDone || j.Phase == state.PhaseCommitting)
+	hasBegunCommit := len(j.OutputCommits) > 0 || j.Phase == state.PhaseDone || j.Phase == state.PhaseCommitting
+	return wire.HasExternalOutput(j.EncodedSpec) && hasBegunCommit
 }
 
-// KeepsUncommittedFiles reports whether the job's uncommitted output files must be kept, so that the job can continue or be
-// retried.
+// KeepsUncommittedFiles reports whether the job's uncommitted output files must be kept, so that the job can continue
+// or be retried.
 func (s *StoredJob) KeepsUncommittedFiles() bool {
 	return !s.job.Phase.HasEnded() || keepsUncommittedFiles(s.job)
 }
@@ -85,7 +89,7 @@ func (s *StoredJob) SinkAndRetryNumber() (*pb.Sink, uint32) {
 func (s *StoredJob) SizeBytes() int64 { return s.job.StoredBytes() }
 
 // ForgetBatches drops the data that only a retry needs: the finished batches and the environment variables. The next
-// Write deletes that data from the store.
+// Save deletes that data from the store.
 func (s *StoredJob) ForgetBatches(ctx context.Context, keepsResult bool) error {
 	s.job.ForgetBatches(keepsResult)
 	// The hashes cover the variables, so they would confirm a guess at a forgotten secret.
@@ -97,45 +101,61 @@ func (s *StoredJob) ForgetBatches(ctx context.Context, keepsResult bool) error {
 }
 
 // Save saves the job in a store. It writes a log that consists of one snapshot, and the objects that the job
-// needs. The store must be empty, or be the job's own store. If the process dies during Write, the store has
+// needs. The store must be empty, or be the job's own store. If the process dies during Save, the store has
 // either the old state or the new state.
 func (s *StoredJob) Save(ctx context.Context, to store.Store) error {
 	// Skip one entry number, because an entry with that number may exist although its write was never
 	// acknowledged.
 	s.logPosition.Number += 2
 	snapshot := &consensus.Snapshot{Cursor: s.logPosition, State: s.ledgerState.EncodeSnapshot()}
+
 	needed := map[string]bool{snapshot.SnapshotRef().ObjectName(): true}
 	for o := range s.job.NeededObjects() {
 		needed[o.GetObject()] = true
 	}
-	isNeedless := func(o store.Object) bool {
+	isUnneeded := func(o store.Object) bool {
 		return !needed[o.Name] && !strings.HasPrefix(o.Name, output.LogPrefix(uint64(s.job.ID)))
 	}
-	if to != s.store {
-		if err := copyObjects(ctx, to, s.store, isNeedless); err != nil {
+
+	// Write the snapshot after the objects that it needs, and delete nothing until the snapshot exists.
+	isOwnStore := to == s.store
+	if !isOwnStore {
+		if err := copyObjects(ctx, to, s.store, isUnneeded); err != nil {
 			return err
 		}
 	}
-	if err := to.Create(ctx, snapshot.SnapshotRef().ObjectName(), snapshot.Encode()); err != nil || to != s.store {
+	if err := to.Create(ctx, snapshot.SnapshotRef().ObjectName(), snapshot.Encode()); err != nil {
 		return err
 	}
-	return errors.Join(store.DeleteIf(ctx, to, consensus.ObjectPrefix, isNeedless), store.DeleteIf(ctx, to, output.Root, isNeedless))
+	if !isOwnStore {
+		return nil
+	}
+	return errors.Join(
+		store.DeleteIf(ctx, to, consensus.ObjectPrefix, isUnneeded),
+		store.DeleteIf(ctx, to, output.Root, isUnneeded),
+	)
 }
 
-func copyObjects(ctx context.Context, to, from store.Store, skips func(store.Object) bool) error {
+// copyObjects copies the jobs' objects between two stores, except those for which shouldSkip returns true.
+func copyObjects(ctx context.Context, to, from store.Store, shouldSkip func(store.Object) bool) error {
 	for o, err := range from.List(ctx, output.Root, "") {
 		if err != nil {
 			return err
-		} else if skips(o) {
+		}
+		if shouldSkip(o) {
 			continue
 		}
-		content, err := from.Read(ctx, o.Name, 0, -1)
-		if err == nil {
-			err = errors.Join(to.Create(ctx, o.Name, content), content.Close())
-		}
-		if err != nil {
+		if err := copyObject(ctx, to, from, o.Name); err != nil {
 			return fmt.Errorf("copy the job's objects: %w", err)
 		}
 	}
 	return nil
+}
+
+func copyObject(ctx context.Context, to, from store.Store, name string) error {
+	content, err := from.Read(ctx, name, 0, -1)
+	if err != nil {
+		return err
+	}
+	return errors.Join(to.Create(ctx, name, content), content.Close())
 }

@@ -22,7 +22,22 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// SubmitJob adds a job.
+// This file handles the submission of a job, which has these steps:
+//
+//  1. SubmitJob validates the request and authorizes the caller.
+//  2. submitToLedger applies a JobSubmitted event on the event loop, and waits until the new job is durable.
+//  3. If the spec is too large for the log, its large fields are written to the store. The job waits for them as it
+//     would for an upload.
+//  4. A job that waits for nothing else is started. If the request declares uploads, the client calls UploadFile and
+//     StartJob instead.
+//
+// A client may repeat a submission that failed at any step, so steps 3 and 4 also complete an existing job.
+//
+// A submission can refer to an earlier job in three ways. It may repeat that job's key, in which case no job is added
+// (see job_submit_key.go). It may replace a stream. Or it may be the next run of an incremental job whose previous run
+// is unfinished, and then that run is retried first (see job_incremental.go).
+
+// SubmitJob adds a job, and replies once the job is durable.
 func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
 	if err := checkSubmission(r, s.c.config.InProcessWorker); err != nil {
 		return nil, err
@@ -34,6 +49,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err != nil {
 		return nil, err
 	}
+
 	owner, err := identifySubmitter(ctx, r)
 	if err != nil {
 		return nil, err
@@ -45,8 +61,10 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err != nil {
 		return nil, err
 	}
+
 	fitsInStore, release := s.c.reserveStoreSpace(proto.Size(r))
 	defer release()
+
 	submission := wire.BuildSubmittedEvent(r, clientOptions, owner.user, owner.groups...)
 	submission.Settings.ReplacedJob = uint64(replacedID)
 	submission.Settings.RetainBytes = max(submission.Settings.RetainBytes, s.c.config.MaxRetainedResultBytes)
@@ -55,42 +73,46 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err != nil {
 		return nil, err
 	}
-	response, nextAction, err := l.submitToLedger(ctx, submission, incrementalRetry, fitsInStore)
-	if err != nil || response.Forgotten {
+
+	response, keyAction, err := l.submitToLedger(ctx, submission, incrementalRetry, fitsInStore)
+	if err != nil || response.Forgotten { // a forgotten job has nothing left to store or start
 		return response, err
 	}
 	id, err := l.jobIDs.parse(response.GetJob().GetId())
-	mustStoreSpec := largeFields != nil
-	// The job already exists, but the earlier call may have failed to store its spec. Store the spec only if the
-	// job still waits for it.
-	if err == nil && mustStoreSpec && response.Existed {
-		mustStoreSpec, err = callLoopWithJob(ctx, l, id, func(sj *state.Job) (bool, error) {
-			return sj.AwaitsUploads && proto.Equal(sj.Settings.SpecOverflow, submission.Settings.SpecOverflow), nil
-		})
+	if err != nil {
+		return response, err
 	}
-	if err == nil && mustStoreSpec {
-		err = l.storeLargeSpec(ctx, id, largeFields)
+	if largeFields != nil {
+		if err := l.storeSpecIfAwaited(ctx, id, submission, largeFields, response.Existed); err != nil {
+			return response, err
+		}
 	}
-	if err == nil && (nextAction == retries.Continue || nextAction == retries.Wait) {
-		err = l.retryKeyedJob(ctx, id, r, submission.Settings.RequestHash, response)
+
+	// If the key belongs to a job that is not complete, continue that job.
+	if keyAction == retries.Continue || keyAction == retries.Wait {
+		err := l.retryKeyedJob(ctx, id, r, submission.Settings.RequestHash, response)
 		if api.CodeOf(err) == api.Conflict {
 			return l.completeJobOrRefusal(ctx, id, err)
 		}
-	}
-	// Start the job now if the request has no uploads. Otherwise the client starts the job after uploading.
-	if err == nil && response.Job.GetUploading() && len(r.GetUploads()) == 0 {
-		// An earlier call may have declared programs to upload, so check that they have arrived.
-		if response.Existed {
-			err = l.checkUploadsArrived(ctx, id)
-		}
-		if err == nil {
-			response.Job, err = s.startUploadedJob(ctx, response.GetJob().GetId())
+		if err != nil {
+			return response, err
 		}
 	}
+
+	// The job has either started by itself, or will be started by the client after its uploads.
+	if !response.Job.GetUploading() || len(r.GetUploads()) > 0 {
+		return response, nil
+	}
+	if response.Existed { // an earlier call may have declared programs to upload
+		if err := l.checkUploadsArrived(ctx, id); err != nil {
+			return response, err
+		}
+	}
+	response.Job, err = s.startUploadedJob(ctx, response.GetJob().GetId())
 	return response, err
 }
 
-// SubmitLargeJob adds a job whose request arrives in pieces.
+// SubmitLargeJob adds a job whose request is too large for one message, and arrives in chunks.
 func (s *jobService) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) error {
 	return s.c.admissionGate.ReceiveLargeSubmission(stream, func(r *pb.SubmitJobRequest) error {
 		response, err := s.SubmitJob(stream.Context(), r)
@@ -107,19 +129,21 @@ func (s *jobService) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) e
 	})
 }
 
-// submitToLedger adds a job to the ledger. The flag fits says whether the store has room for the job. If the job continues
-// an earlier job, the argument earlier holds the prepared retry of that job. Otherwise that argument is nil.
-// The action says what is left to do if the submission's key is in use.
+// submitToLedger adds a job to the ledger. incrementalRetry is the prepared retry of the earlier job that the new job
+// continues, or nil. If the submission's key is in use, no job is added, and the returned action says what remains to
+// be done with the job that has the key.
 func (l *leader) submitToLedger(
 	ctx context.Context, submission ledger.JobSubmitted, incrementalRetry *preparedRetry, fitsInStore bool,
 ) (*pb.SubmitJobResponse, retries.Action, error) {
-	nextAction := retries.StartNew
+	keyAction := retries.StartNew
 	response, err := callLoop(ctx, l, func() (response *pb.SubmitJobResponse, err error) {
 		// Reject only a new job. A repeated submission needs no space in the store.
 		if !fitsInStore && l.ledger.State().SubmissionKey(submission.Settings.User, submission.Key) == nil {
 			l.applyEvent(ledger.StoreFilled{})
 			return nil, errStoreFull
 		}
+
+		// Complete the event with what depends on the ledger's current state.
 		writer, err := l.firstJobInReplaceChain(submission.Settings)
 		if err != nil {
 			return nil, err
@@ -129,32 +153,52 @@ func (l *leader) submitToLedger(
 			submission.RetryFirst = &incrementalRetry.JobRetried
 			l.getOrCreateJobEntry(incrementalRetry.Job).jobCache = jobCache{}
 		}
-		var a *ledger.Response
-		l.withNewJobSpan(ctx, func() { a = l.applyEvent(submission) })
-		if a.AlreadyExisted {
-			response, nextAction, err = l.resolveExistingKey(submission)
+
+		var result *ledger.Response
+		l.withNewJobSpan(ctx, func() { result = l.applyEvent(submission) })
+		if result.AlreadyExisted {
+			response, keyAction, err = l.resolveExistingKey(submission)
 			return response, err
 		}
-		if err := l.refusalToError(a); err != nil {
+		if err := l.refusalToError(result); err != nil {
 			return nil, err
 		}
-		view, err := l.buildJobView(a.Job)
-		if err == nil {
-			l.jobOwners.Store(a.Job, ownershipFromSettings(submission.Settings))
-			l.dispatcher.WhenDurable(func() {
-				l.logger.Info("job submitted", "job", view.GetId(), "name", view.GetName(), "key", submission.Key, "user", submission.Settings.User)
-			})
+
+		view, err := l.buildJobView(result.Job)
+		if err != nil {
+			return nil, err
 		}
-		return &pb.SubmitJobResponse{Job: view}, err
+		l.jobOwners.Store(result.Job, ownershipFromSettings(submission.Settings))
+		l.dispatcher.WhenDurable(func() {
+			l.logger.Info("job submitted",
+				"job", view.GetId(), "name", view.GetName(), "key", submission.Key, "user", submission.Settings.User)
+		})
+		return &pb.SubmitJobResponse{Job: view}, nil
 	})
 	if err != nil {
 		return nil, retries.Refuse, err
 	}
-	return response, nextAction, nil
+	return response, keyAction, nil
 }
 
-// resolveReplacedJob returns the leader and the ID of the job that the submission replaces. The ID is 0 if it replaces no
-// job.
+// storeSpecIfAwaited writes the large fields of a submission to the store. If the job already existed, the earlier call
+// has probably stored them, so they are written only if the job is still waiting for exactly these fields.
+func (l *leader) storeSpecIfAwaited(
+	ctx context.Context, id model.JobID, submission ledger.JobSubmitted, largeFields []byte, jobExisted bool,
+) error {
+	if jobExisted {
+		isAwaited, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (bool, error) {
+			return sj.AwaitsUploads && proto.Equal(sj.Settings.SpecOverflow, submission.Settings.SpecOverflow), nil
+		})
+		if err != nil || !isAwaited {
+			return err
+		}
+	}
+	return l.storeLargeSpec(ctx, id, largeFields)
+}
+
+// resolveReplacedJob returns the leader and the ID of the job that the submission replaces. The ID is 0 if it replaces
+// no job.
 func (s *jobService) resolveReplacedJob(ctx context.Context, r *pb.SubmitJobRequest) (*leader, model.JobID, error) {
 	if r.GetReplaces() != "" {
 		return s.c.resolveAndAuthorizeJob(ctx, r.GetReplaces(), actionModify)
@@ -163,27 +207,27 @@ func (s *jobService) resolveReplacedJob(ctx context.Context, r *pb.SubmitJobRequ
 	return l, 0, err
 }
 
-// firstJobInReplaceChain checks that a new job may replace the job named by s.Replaces. That job may itself be a replacement, so
-// the result is the first job in the chain. The result is 0 if the new job replaces no job.
-func (l *leader) firstJobInReplaceChain(s *facts.JobSettings) (model.JobID, error) {
-	old := model.JobID(s.ReplacedJob)
-	if old == 0 {
+// firstJobInReplaceChain checks that a new job may replace the job named by settings.ReplacedJob. That job may itself
+// be a replacement, so the result is the first job in the chain. The result is 0 if the new job replaces no job.
+func (l *leader) firstJobInReplaceChain(settings *facts.JobSettings) (model.JobID, error) {
+	replacedID := model.JobID(settings.ReplacedJob)
+	if replacedID == 0 {
 		return 0, nil
 	}
-	sj := l.ledger.State().Job(old)
+
+	replaced := l.ledger.State().Job(replacedID)
 	switch {
-	case sj == nil:
-		return 0, l.jobNotFoundError(old)
-	case wire.DecodeSpec(sj.EncodedSpec).GetFollow() == nil:
-		return 0, rpc.Errorf(api.Invalid, "replaces: job %s does not follow its input, so it can't be replaced: submit the new job separately", l.jobIDs.format(old))
-	case !s.IsStream:
-		return 0, rpc.Errorf(api.Invalid, "replaces: job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.jobIDs.format(old))
+	case replaced == nil:
+		return 0, l.jobNotFoundError(replacedID)
+	case wire.DecodeSpec(replaced.EncodedSpec).GetFollow() == nil:
+		return 0, rpc.Errorf(api.Invalid, "replaces: job %s does not follow its input, so it can't be replaced: submit the new job separately", l.jobIDs.format(replacedID))
+	case !settings.IsStream:
+		return 0, rpc.Errorf(api.Invalid, "replaces: job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.jobIDs.format(replacedID))
 	}
-	return cmp.Or(model.JobID(sj.Settings.WriterJob), old), nil
+	return cmp.Or(model.JobID(replaced.Settings.WriterJob), replacedID), nil
 }
 
-// checkSubmission validates a submission. The flag inProcessWorker means that the only worker runs in the client's
-// process.
+// checkSubmission validates a submission. inProcessWorker means that the only worker runs in the client's process.
 func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 	if len(r.GetKey()) > jobspec.MaxKeyBytes {
 		return rpc.Errorf(api.Invalid, "key has %d bytes; at most %d are allowed", len(r.GetKey()), jobspec.MaxKeyBytes)
@@ -194,13 +238,20 @@ func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 	if len(r.GetUser()) > maxNameBytes {
 		return rpc.Errorf(api.Invalid, "user has %d bytes; at most %d are allowed", len(r.GetUser()), maxNameBytes)
 	}
-	if d := r.GetKeepFor(); d != nil && (d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > maxDurationSetting) {
-		return rpc.Errorf(api.Invalid, "keep_for is %s; it must be from 0s to %s", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(maxDurationSetting))
+
+	if keepFor := r.GetKeepFor(); keepFor != nil {
+		d := keepFor.AsDuration()
+		if keepFor.CheckValid() != nil || d < 0 || d > maxDurationSetting {
+			return rpc.Errorf(api.Invalid, "keep_for is %s; it must be from 0s to %s", jobspec.FormatDuration(d), jobspec.FormatDuration(maxDurationSetting))
+		}
 	}
-	if by := r.GetFinishBy(); by != nil &&
-		(by.CheckValid() != nil || by.AsTime().Before(time.Unix(0, 0)) || time.Until(by.AsTime()) > maxDurationSetting) {
-		return rpc.Errorf(api.Invalid, "finish_by is %s; it must be within 10 years", by.AsTime().Format(time.RFC3339))
+	if finishBy := r.GetFinishBy(); finishBy != nil {
+		t := finishBy.AsTime()
+		if finishBy.CheckValid() != nil || t.Before(time.Unix(0, 0)) || time.Until(t) > maxDurationSetting {
+			return rpc.Errorf(api.Invalid, "finish_by is %s; it must be within 10 years", t.Format(time.RFC3339))
+		}
 	}
+
 	if r.GetSpec() == nil {
 		return rpc.Errorf(api.Invalid, "spec is missing; set it to the job that you want to run")
 	}
@@ -210,8 +261,10 @@ func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 	if err := rpc.Invalid(sqlsecret.Check(r.GetSpec())); err != nil {
 		return err
 	}
+
 	// Only an in-process worker can follow stdin, because it runs in the client's process.
-	if r.GetSpec().GetSource().GetStdin() && !(r.GetSpec().GetFollow() != nil && inProcessWorker) {
+	mayReadStdin := inProcessWorker && r.GetSpec().GetFollow() != nil
+	if r.GetSpec().GetSource().GetStdin() && !mayReadStdin {
 		return rpc.Errorf(api.Invalid, "source.stdin: the client must put its standard input where workers can read it, and submit that as a file")
 	}
 	if inProcessWorker || r.GetPlanOnly() { // no sink needed: the client prints the results, or there are none
@@ -227,8 +280,10 @@ func checkRequestID(id string) error {
 	return nil
 }
 
+// checkPriority refuses a positive priority unless the caller is an operator, or the cluster uses no certificates.
 func checkPriority(ctx context.Context, spec *pb.JobSpec) error {
-	if caller, secured := identity.PeerFromContext(ctx); secured && spec.GetPriority() > 0 && !caller.Has(identity.Operator) {
+	caller, secured := identity.PeerFromContext(ctx)
+	if secured && spec.GetPriority() > 0 && !caller.Has(identity.Operator) {
 		return rpc.Errorf(api.Forbidden, "a priority of %d needs an operator's certificate: use 0 or less", spec.GetPriority())
 	}
 	return nil

@@ -13,34 +13,48 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// resolveExistingKey answers a submission whose key is in use, and returns what is left to do for it.
-func (l *leader) resolveExistingKey(e ledger.JobSubmitted) (*pb.SubmitJobResponse, retries.Action, error) {
-	key := l.ledger.State().SubmissionKey(e.Settings.User, e.Key)
+// A key makes a submission idempotent: a second submission with the same key gets the first one's job instead of a new
+// job. The user may choose the key, or else the request's ID serves as a temporary key. A key can outlive its job.
+//
+// The second submission is either a resend, which a client makes because the response was lost, or a deliberate
+// repetition. A resend must be identical to the original request, whereas a repetition may continue a job that is not
+// complete. Package retries decides which action applies.
+
+// resolveExistingKey builds the response to a submission whose key is in use, and returns the action that remains to be
+// taken. It runs on the event loop.
+func (l *leader) resolveExistingKey(submission ledger.JobSubmitted) (*pb.SubmitJobResponse, retries.Action, error) {
+	key := l.ledger.State().SubmissionKey(submission.Settings.User, submission.Key)
+
+	// Describe the key's job. If the job is forgotten, only what the key has recorded is known about it.
 	forgotten := &pb.Job{Id: l.jobIDs.format(key.Job), User: key.User, State: pb.JobState_JOB_STATE_DONE}
-	job := retries.Job{Status: forgotten, Identity: key.JobIdentity, Complete: key.JobSucceeded, Gone: true}
-	isResend := e.IsTemporaryKey || key.RequestID != "" && key.RequestID == e.Settings.RequestId
+	earlier := retries.Job{Status: forgotten, Identity: key.JobIdentity, Complete: key.JobSucceeded, Gone: true}
+	hasSameRequestID := key.RequestID != "" && key.RequestID == submission.Settings.RequestId
+	isResend := submission.IsTemporaryKey || hasSameRequestID
 	originalHash := key.RequestHash
 	if sj := l.ledger.State().Job(key.Job); sj != nil {
-		job = l.buildRetryInfo(sj)
-		if wasStartedByRequest(sj, e.Settings.RequestId) {
+		earlier = l.buildRetryInfo(sj)
+		if wasStartedByRequest(sj, submission.Settings.RequestId) {
 			isResend = true
 			originalHash = sj.Settings.RequestHash
 		}
 	}
-	if isResend && originalHash != 0 && originalHash != e.Settings.RequestHash {
+
+	requestDiffers := originalHash != 0 && originalHash != submission.Settings.RequestHash
+	if isResend && requestDiffers {
 		return nil, retries.Refuse, rpc.Refusal(api.Invalid, note.RequestIDReused.New("job", l.jobIDs.format(key.Job)))
 	}
 
-	job.Key = e.Key
-	request := retries.ByKey
-	if isResend || e.Settings.IsStream {
-		request = retries.ByResend
+	earlier.Key = submission.Key
+	trigger := retries.ByKey
+	if isResend || submission.Settings.IsStream {
+		trigger = retries.ByResend
 	}
-	if e.IsTemporaryKey && key.IsTemporary { // a request ID keeps no identity, and its hash has been compared
-		job.Identity = e.Settings.Identity
+	// A temporary key doesn't record the job's identity. The requests' hashes, which were compared above, replace it.
+	if submission.IsTemporaryKey && key.IsTemporary {
+		earlier.Identity = submission.Settings.Identity
 	}
-	action, err := retries.Decide(request, e.Settings.Identity, job)
-	return &pb.SubmitJobResponse{Job: job.Status, Existed: true, Forgotten: job.Gone}, action, err
+	action, err := retries.Decide(trigger, submission.Settings.Identity, earlier)
+	return &pb.SubmitJobResponse{Job: earlier.Status, Existed: true, Forgotten: earlier.Gone}, action, err
 }
 
 // retryKeyedJob retries the job that has a submission's key, with the submission's limits, variables and code, and
@@ -57,14 +71,15 @@ func (l *leader) retryKeyedJob(
 		response.ChangesIgnored = prepared.Revision != nil
 		return nil
 	}
+
 	prepared.RequestHash = requestHash
 	response.Retry, err = l.applyRetry(ctx, prepared)
 	response.Job = response.Retry.GetJob()
 	return err
 }
 
-// completeJobOrRefusal answers a keyed submission whose job could not be continued. If the job has become complete since
-// the submission arrived, it returns that job. Otherwise it returns the refusal.
+// completeJobOrRefusal responds to a keyed submission whose job could not be continued. If the job has become complete
+// since the submission arrived, it returns that job. Otherwise it returns the refusal.
 func (l *leader) completeJobOrRefusal(ctx context.Context, id model.JobID, refusal error) (*pb.SubmitJobResponse, error) {
 	return callLoopWithJob(ctx, l, id, func(sj *state.Job) (*pb.SubmitJobResponse, error) {
 		job := l.buildRetryInfo(sj)

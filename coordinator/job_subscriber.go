@@ -9,17 +9,19 @@ import (
 )
 
 // jobSubscriber is a client's gRPC stream about one job. The stream uploads the job's files, or reads the job's
-// result, dead letters or logs. The owner goroutine wakes the subscriber when the job changes.
+// result, dead letters or logs. The event loop wakes the subscriber when the job changes.
 type jobSubscriber struct {
-	jobChanged      chan struct{} // holds a token when the job has changed
-	jobEnded        chan struct{} // holds a token when the job has ended
+	jobChanged      chan struct{} // is signalled when the job has changed
+	jobEnded        chan struct{} // is signalled when the job has ended
 	delaysJobExpiry bool          // the stream is a read that delays the job's expiry
 }
 
 // serveJobStream serves a client's stream about a job. It runs the parts of the handler in separate goroutines, as
-// serveUntilFirstReturns does. The subscriber is registered before the owner goroutine serves any call from these parts. The
-// stream counts against the caller's share of the given budget. If that budget is l.readers, the stream also
-// delays the job's expiry, unless it is a stale read.
+// serveUntilFirstReturns does. The subscriber is registered before the event loop serves any call from these parts, so
+// they can't miss a change.
+//
+// The stream counts against the caller's share of the given budget. If that is l.readerBudget, the stream also delays
+// the job's expiry, unless it is a stale read.
 func (l *leader) serveJobStream(
 	streamCtx context.Context, id model.JobID, budget *admission.Budget, parts ...func(context.Context, *jobSubscriber) error,
 ) error {
@@ -28,29 +30,35 @@ func (l *leader) serveJobStream(
 		return budget.ExhaustedError()
 	}
 	defer budget.Release(caller, 1)
-	s := &jobSubscriber{jobChanged: make(chan struct{}, 1), jobEnded: make(chan struct{}, 1), delaysJobExpiry: budget == l.readerBudget && !allowsStale(streamCtx)}
+
+	sub := &jobSubscriber{
+		jobChanged:      make(chan struct{}, 1),
+		jobEnded:        make(chan struct{}, 1),
+		delaysJobExpiry: budget == l.readerBudget && !allowsStale(streamCtx),
+	}
 	healthyCtx := l.healthyPeriod.Load().ctx
 	if healthyCtx.Err() != nil {
 		return toClientError(context.Cause(healthyCtx))
 	}
 	queueCtx, stop := withCancelOn(streamCtx, healthyCtx)
 	defer stop()
-	if err := l.enqueueForClient(queueCtx, func() { l.addSubscriber(id, s) }); err != nil {
+	if err := l.enqueueForClient(queueCtx, func() { l.addSubscriber(id, sub) }); err != nil {
 		return toClientError(err)
 	}
 	// Unsubscribe in the background, so that the client gets its error even if the inbox is full.
-	defer l.c.goroutines.tryGo(func() { l.enqueueUncancellable(func() { l.removeSubscriber(id, s) }) })
-	bound := make([]func(context.Context) error, len(parts))
+	defer l.c.goroutines.tryGo(func() { l.enqueueUncancellable(func() { l.removeSubscriber(id, sub) }) })
+
+	boundParts := make([]func(context.Context) error, len(parts))
 	for i, part := range parts {
-		bound[i] = func(ctx context.Context) error { return part(ctx, s) }
+		boundParts[i] = func(ctx context.Context) error { return part(ctx, sub) }
 	}
-	return l.serveUntilFirstReturns(streamCtx, healthyCtx, bound...)
+	return l.serveUntilFirstReturns(streamCtx, healthyCtx, boundParts...)
 }
 
 func (l *leader) addSubscriber(id model.JobID, s *jobSubscriber) {
 	j, err := l.lookUpJobEntry(id)
 	if err != nil {
-		// The job is unknown. The stream's first call to the owner goroutine reports that error.
+		// The job is unknown. The stream's first call to the event loop reports that error.
 		return
 	}
 	j.subscribers[s] = struct{}{}

@@ -19,30 +19,34 @@ type jobTrace struct {
 	traceParent string     // the span's ID in the form that is sent to workers
 }
 
-// withNewJobSpan starts the trace span of a new job, and then calls the function step, which adds the job. The span must
-// start first, because adding the job may already grant leases. If the client has sent a trace, the span becomes
-// part of it.
+// withNewJobSpan starts the trace span of a new job, and then calls addJob. The span must start first, because adding
+// the job may already grant leases. If the client has sent a trace, the span becomes part of it.
 func (l *leader) withNewJobSpan(ctx context.Context, addJob func()) {
-	next := l.ledger.State().LastJobID + 1
-	for _, name := range metadata.ValueFromIncomingContext(ctx, telemetry.TraceParentHeader) {
-		ctx = telemetry.WithTraceParent(ctx, name)
+	nextID := l.ledger.State().LastJobID + 1
+	for _, traceParent := range metadata.ValueFromIncomingContext(ctx, telemetry.TraceParentHeader) {
+		ctx = telemetry.WithTraceParent(ctx, traceParent)
 	}
-	ctx, span := telemetry.StartSpan(ctx, "job", attribute.String("millrace.job", l.jobIDs.format(next)))
-	if name := telemetry.TraceParent(ctx); name != "" {
-		l.getOrCreateJobEntry(next).trace = jobTrace{span, name}
+	ctx, span := telemetry.StartSpan(ctx, "job", attribute.String("millrace.job", l.jobIDs.format(nextID)))
+	if traceParent := telemetry.TraceParent(ctx); traceParent != "" {
+		l.getOrCreateJobEntry(nextID).trace = jobTrace{span: span, traceParent: traceParent}
 	}
+
 	addJob()
-	// No job was added, because the job already existed or was rejected.
-	if l.ledger.State().Job(next) == nil {
-		delete(l.jobs, next)
+	// Drop the entry if no job was added, because the job already existed or was rejected.
+	if l.ledger.State().Job(nextID) == nil {
+		delete(l.jobs, nextID)
 	}
 }
 
+// end records the job's outcome in its span, and ends the span.
 func (t jobTrace) end(view *pb.Job) {
 	if t.span == nil {
 		return
 	}
-	t.span.SetAttributes(attribute.String("millrace.state", formatEnum(view.GetState())), attribute.Int64("millrace.batches", view.GetStats().GetBatchesDone()))
+	t.span.SetAttributes(
+		attribute.String("millrace.state", formatEnum(view.GetState())),
+		attribute.Int64("millrace.batches", view.GetStats().GetBatchesDone()),
+	)
 	if view.GetState() == pb.JobState_JOB_STATE_FAILED {
 		t.span.SetStatus(codes.Error, view.GetFailure().GetMessage())
 	}

@@ -1,7 +1,6 @@
 package coordinator
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -23,16 +22,27 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
+// A client uploads the files that workers can't read by themselves, such as local inputs and programs:
+//
+//  1. SubmitJob declares the files, and the new job waits for them.
+//  2. UploadFile copies each file into the store (see job_uploads_receiver.go).
+//  3. StartJob checks that all files have arrived, and starts the job.
+//
+// An upload is identified by its index in the job's list. A file with the same content as an earlier one refers to that
+// upload through SameAs, which counts from 1, and is not sent again.
+
 // checkUploads validates the uploads that a submission declares.
 func checkUploads(files []*pb.Upload, maxBytes int64) error {
 	if len(files) > jobspec.MaxFiles {
 		return rpc.Errorf(api.Invalid, "%d files are to be uploaded; at most %d are allowed", len(files), jobspec.MaxFiles)
 	}
+
 	remainingBytes := maxBytes
 	for i, f := range files {
-		same := int(f.GetSameAs())
+		sameAs := int(f.GetSameAs())
+		longestName := max(len(f.GetPath()), len(f.GetName()), len(f.GetTableName()))
 		switch {
-		case !filepath.IsAbs(f.GetPath()), f.GetName() == "", max(len(f.GetPath()), len(f.GetName()), len(f.GetTableName())) > jobspec.MaxPathBytes:
+		case !filepath.IsAbs(f.GetPath()), f.GetName() == "", longestName > jobspec.MaxPathBytes:
 			return rpc.Errorf(api.Invalid, "upload %d (%q) needs an absolute path and a name, of at most %d bytes each", i, protocol.Clip(f.GetPath(), maxQuotedNameBytes), jobspec.MaxPathBytes)
 		case strings.ContainsRune(f.GetPath()+f.GetName(), 0):
 			return rpc.Errorf(api.Invalid, "upload %d (%q) has a NUL byte in its path or name", i, protocol.Clip(f.GetPath(), maxQuotedNameBytes))
@@ -40,13 +50,14 @@ func checkUploads(files []*pb.Upload, maxBytes int64) error {
 			return rpc.Errorf(api.Invalid, "the SHA-256 of %s has %d bytes; it must have %d", f.GetPath(), len(f.GetSha256()), sha256.Size)
 		case f.GetProgram() && !filepath.IsLocal(f.GetName()):
 			return rpc.Errorf(api.Invalid, "%s can't be uploaded for programs: its name %q leads out of the folder that they run in", f.GetPath(), f.GetName())
-		case f.GetSizeBytes() < 0, same > i,
-			same > 0 && (files[same-1].GetSameAs() > 0 || files[same-1].GetSizeBytes() != f.GetSizeBytes()):
-			return rpc.Errorf(api.Invalid, "the upload of %s is invalid: it declares %d bytes and the same content as upload %d", f.GetPath(), f.GetSizeBytes(), same-1)
-		case same == 0 && f.GetSizeBytes() > remainingBytes:
+		// A duplicate must refer to an earlier upload of the same size, which is not itself a duplicate.
+		case f.GetSizeBytes() < 0, sameAs > i,
+			sameAs > 0 && (files[sameAs-1].GetSameAs() > 0 || files[sameAs-1].GetSizeBytes() != f.GetSizeBytes()):
+			return rpc.Errorf(api.Invalid, "the upload of %s is invalid: it declares %d bytes and the same content as upload %d", f.GetPath(), f.GetSizeBytes(), sameAs-1)
+		case sameAs == 0 && f.GetSizeBytes() > remainingBytes:
 			return rpc.Errorf(api.Invalid, "the files to be uploaded are larger than the %d bytes that a job may have (the coordinator's --max-upload): "+
 				"put them where workers see them, or in several jobs", maxBytes)
-		case same == 0:
+		case sameAs == 0:
 			remainingBytes -= f.GetSizeBytes()
 		}
 	}
@@ -76,18 +87,22 @@ func (l *leader) checkUploadsArrived(ctx context.Context, id model.JobID) error 
 	if err != nil {
 		return toClientError(err)
 	}
+	if len(files) == 0 {
+		return nil
+	}
+
 	stored := make([]bool, len(files))
 	prefix := output.UploadPrefix(uint64(id))
-	if len(files) > 0 {
-		for object, err := range l.c.config.Store.List(ctx, prefix, "") {
-			if err != nil {
-				return retryableStoreError(err)
-			}
-			if at, err := strconv.Atoi(strings.TrimPrefix(object.Name, prefix)); err == nil && at >= 0 && at < len(stored) {
-				stored[at] = true
-			}
+	for object, err := range l.c.config.Store.List(ctx, prefix, "") {
+		if err != nil {
+			return retryableStoreError(err)
+		}
+		index, err := strconv.Atoi(strings.TrimPrefix(object.Name, prefix))
+		if err == nil && 0 <= index && index < len(stored) {
+			stored[index] = true
 		}
 	}
+
 	for _, i := range usedUploadIndexes(files) {
 		if !stored[i] {
 			return rpc.Errorf(api.Conflict, "%s is not uploaded yet", files[i].GetPath())
@@ -96,19 +111,24 @@ func (l *leader) checkUploadsArrived(ctx context.Context, id model.JobID) error 
 	return nil
 }
 
-// loadExpectedUploads returns the files that a job is waiting for. It returns nil if the job is not waiting for uploads.
+// loadExpectedUploads returns the files that a job is waiting for. It returns nil if the job is not waiting for
+// uploads.
 func (l *leader) loadExpectedUploads(ctx context.Context, id model.JobID) ([]*pb.Upload, error) {
 	listed, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (*workpb.JobContext, error) {
 		if !sj.AwaitsUploads || sj.Phase.HasEnded() {
 			return nil, nil
 		}
-		l.getOrCreateJobEntry(id).cacheUploads(sj)
-		return &workpb.JobContext{Uploads: l.getOrCreateJobEntry(id).uploads, Overflow: sj.SpecOverflow()}, nil
+		j := l.getOrCreateJobEntry(id)
+		j.cacheUploads(sj)
+		return &workpb.JobContext{Uploads: j.uploads, Overflow: sj.SpecOverflow()}, nil
 	})
 	if err != nil {
 		return nil, err
 	}
-	if listed, err = l.c.overflowReader.Context(ctx, listed); errors.Is(err, store.ErrDamaged) {
+
+	// A long list of uploads is kept in the store.
+	listed, err = l.c.overflowReader.Context(ctx, listed)
+	if errors.Is(err, store.ErrDamaged) {
 		return nil, rpc.Errorf(api.Conflict, "job %s: %v; submit it again", l.jobIDs.format(id), err)
 	}
 	return listed.GetUploads(), retryableStoreError(err)
@@ -119,9 +139,18 @@ func usedUploadIndexes(files []*pb.Upload) (used []int) {
 	latest := output.LatestPrograms(files)
 	for i, f := range files {
 		if !f.GetProgram() || latest[f.GetName()] == i {
-			used = append(used, cmp.Or(int(f.GetSameAs()), i+1)-1)
+			used = append(used, contentIndex(files, i))
 		}
 	}
 	slices.Sort(used)
 	return slices.Compact(used)
+}
+
+// contentIndex returns the index of the upload that holds the content of files[i]. This is i, unless the file is a
+// duplicate.
+func contentIndex(files []*pb.Upload, i int) int {
+	if sameAs := int(files[i].GetSameAs()); sameAs != 0 {
+		return sameAs - 1
+	}
+	return i
 }

@@ -21,7 +21,8 @@ import (
 // uploadProgressInterval is how often a running upload tells the ledger that it is still making progress.
 const uploadProgressInterval = 10 * time.Second
 
-// UploadFile receives one file of a job.
+// UploadFile receives one of the files that a job has declared. The stream's first message identifies the file. The
+// call is idempotent, so a client can repeat it after any error.
 func (s *jobService) UploadFile(stream grpc.ClientStreamingServer[pb.UploadFileRequest, pb.UploadFileResponse]) error {
 	first, err := stream.Recv()
 	if err != nil {
@@ -31,14 +32,23 @@ func (s *jobService) UploadFile(stream grpc.ClientStreamingServer[pb.UploadFileR
 	if err != nil {
 		return err
 	}
-	u := &uploadReceiver{l: l, job: id, fileIndex: first.GetUpload(), programName: first.GetProgram(), stream: stream, unreadData: first.GetData()}
+
+	u := &uploadReceiver{
+		l:           l,
+		job:         id,
+		fileIndex:   first.GetUpload(),
+		programName: first.GetProgram(),
+		stream:      stream,
+		unreadData:  first.GetData(),
+	}
 	if err := l.serveJobStream(stream.Context(), id, l.uploaderBudget, u.storeFile, u.failWhenJobEnds); err != nil {
 		return err
 	}
 	return stream.SendAndClose(&pb.UploadFileResponse{})
 }
 
-// uploadReceiver copies one file from a client into the store.
+// uploadReceiver copies one file from a client into the store. It is also the io.Reader from which the store reads
+// the file.
 type uploadReceiver struct {
 	l                  *leader
 	job                model.JobID
@@ -51,37 +61,42 @@ type uploadReceiver struct {
 	progressReportedAt time.Time // when progress was last reported to the ledger
 }
 
-// storeFile stores the file.
+// storeFile looks up the file's declaration, and copies the client's data into the store unless it is already there.
 func (u *uploadReceiver) storeFile(ctx context.Context, _ *jobSubscriber) error {
 	u.reportProgress()
 	files, err := u.l.loadExpectedUploads(ctx, u.job)
+	if err != nil {
+		return err
+	}
+	if files == nil {
+		return rpc.Errorf(api.Conflict, "job %s waits for no files: it has them all, or has ended", u.l.jobIDs.format(u.job))
+	}
+
 	if u.programName != "" {
 		u.fileIndex = latestProgramIndex(files, u.programName)
 	}
-	switch {
-	case err != nil:
-		return err
-	case files == nil:
-		return rpc.Errorf(api.Conflict, "job %s waits for no files: it has them all, or has ended", u.l.jobIDs.format(u.job))
-	// There is nothing to store, because another upload has the same content as this program.
-	case u.programName != "" && int(u.fileIndex) < len(files) && files[u.fileIndex].GetSameAs() > 0:
-		return nil
-	case int(u.fileIndex) >= len(files) || files[u.fileIndex].GetSameAs() > 0:
+	isDeclared := int(u.fileIndex) < len(files)
+	isDuplicate := isDeclared && files[u.fileIndex].GetSameAs() > 0
+	if isDuplicate && u.programName != "" {
+		return nil // another upload has the same content as this program
+	}
+	if !isDeclared || isDuplicate {
 		return rpc.Errorf(api.Invalid, "job %s waits for no upload %d", u.l.jobIDs.format(u.job), u.fileIndex)
 	}
 	u.file = files[u.fileIndex]
-	jobStore := u.l.c.config.Store
+
 	name := output.UploadName(uint64(u.job), int(u.fileIndex))
-	if stored, err := u.keepOrDeleteExisting(ctx, name); stored || err != nil {
+	if kept, err := u.keepOrDeleteExisting(ctx, name); kept || err != nil {
 		return retryableStoreError(err)
 	}
-	err = jobStore.Create(ctx, name, output.FrameUpload(output.VerifyUpload(u.file, u)))
+	err = u.l.c.config.Store.Create(ctx, name, output.FrameUpload(output.VerifyUpload(u.file, u)))
 	// If the job has ended meanwhile, repeat its cleanup, which may have run before this object existed.
 	u.l.enqueueUncancellable(func() {
-		if j := u.l.ledger.State().Job(u.job); j == nil || j.Phase.HasEnded() && !j.CanReopen() {
+		if j := u.l.ledger.State().Job(u.job); j == nil || (j.Phase.HasEnded() && !j.CanReopen()) {
 			u.l.housekeeper.enqueueDeletion(deletion{objects: []string{name}})
 		}
 	})
+
 	switch {
 	case errors.Is(err, store.ErrExists):
 		return nil
@@ -104,25 +119,35 @@ func latestProgramIndex(files []*pb.Upload, name string) uint32 {
 	return uint32(len(files))
 }
 
-// keepOrDeleteExisting reports whether the file is already in the store. That happens when the answer to an earlier call was
-// lost. If the store has an object with the file's name but different content, this method deletes the object.
-func (u *uploadReceiver) keepOrDeleteExisting(ctx context.Context, name string) (bool, error) {
-	jobStore := u.l.c.config.Store
-	frames, err := output.OpenRange(ctx, jobStore, name, 0, -1)
-	if err == nil {
-		if len(u.file.GetSha256()) > 0 {
-			_, err = io.Copy(io.Discard, output.VerifyUpload(u.file, frames.Bytes()))
-		}
-		frames.Close()
-	}
+// keepOrDeleteExisting handles an object that an earlier call has stored, for example because its response was lost. It
+// keeps the object if it has the declared content, and deletes it otherwise.
+func (u *uploadReceiver) keepOrDeleteExisting(ctx context.Context, name string) (kept bool, err error) {
+	err = u.verifyStoredObject(ctx, name)
 	switch {
+	case err == nil:
+		return true, nil
 	case errors.Is(err, store.ErrMissing):
 		return false, nil
 	case errors.Is(err, output.ErrUploadDiffers), errors.Is(err, store.ErrDamaged):
 		u.l.logger.Warn("replacing a stored upload whose content differs", "job", u.l.jobIDs.format(u.job), "object", name)
-		return false, jobStore.Delete(ctx, name)
+		return false, u.l.c.config.Store.Delete(ctx, name)
 	}
-	return err == nil, err
+	return false, err
+}
+
+// verifyStoredObject checks that the object exists, and that it matches the file's hash if the client has declared one.
+func (u *uploadReceiver) verifyStoredObject(ctx context.Context, name string) error {
+	frames, err := output.OpenRange(ctx, u.l.c.config.Store, name, 0, -1)
+	if err != nil {
+		return err
+	}
+	defer frames.Close()
+
+	if len(u.file.GetSha256()) == 0 {
+		return nil
+	}
+	_, err = io.Copy(io.Discard, output.VerifyUpload(u.file, frames.Bytes()))
+	return err
 }
 
 // failWhenJobEnds blocks until the job ends, and then returns an error.
@@ -141,7 +166,7 @@ func (u *uploadReceiver) Read(into []byte) (int, error) {
 	for len(u.unreadData) == 0 {
 		next, err := u.stream.Recv()
 		if errors.Is(err, io.EOF) && u.bytesRead != u.file.GetSizeBytes() {
-			err = u.sizeChangedError()
+			return 0, u.sizeChangedError()
 		}
 		if err != nil {
 			return 0, err
@@ -151,6 +176,7 @@ func (u *uploadReceiver) Read(into []byte) (int, error) {
 			u.reportProgress()
 		}
 	}
+
 	n := copy(into, u.unreadData)
 	u.unreadData = u.unreadData[n:]
 	u.bytesRead += int64(n)

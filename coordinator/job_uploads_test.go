@@ -19,8 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// writeUploadFiles writes a file for each text, and returns their uploads. It appends an extra upload that duplicates the
-// first file.
+// writeUploadFiles writes a file for each text, and returns their uploads. It appends an extra upload that duplicates
+// the first file.
 func writeUploadFiles(t *testing.T, texts ...string) []*pb.Upload {
 	t.Helper()
 	var files []*pb.Upload

@@ -16,8 +16,15 @@ import (
 	"github.com/millrace/millrace/coordinator/rawproto"
 )
 
-// minWatchUpdateInterval is the shortest time between two updates of a job. A watcher's first update and the job's final
-// update are sent without delay.
+// WatchJob streams a job's state to its watchers, without letting them slow down the event loop:
+//
+//  1. scheduleWatchUpdate is called when the job changes, and limits the rate of updates.
+//  2. publishWatchUpdate builds one update for all watchers. Once its facts are durable, it puts the update into each
+//     watcher's channel, where it replaces any update that is still unsent.
+//  3. streamJobUpdates, in the watcher's own goroutine, sends the update to the client.
+
+// minWatchUpdateInterval is the shortest time between two updates of a job. A watcher's first update and the job's
+// final update are sent without delay.
 const minWatchUpdateInterval = 100 * time.Millisecond
 
 // watchUpdate is a WatchJobResponse that all watchers of a job share. It is encoded only once, by the first watcher
@@ -27,7 +34,7 @@ type watchUpdate struct {
 	isFinal bool // the job has ended
 }
 
-// jobWatchers are the WatchJob streams of one job. Only the owner goroutine uses them.
+// jobWatchers are the WatchJob streams of one job. Only the event loop uses them.
 type jobWatchers struct {
 	// streams has a channel for each stream. The channel holds the newest update that the stream has not sent yet.
 	streams           map[chan watchUpdate]struct{}
@@ -42,38 +49,46 @@ func (l *leader) streamJobUpdates(ctx context.Context, id model.JobID, stream gr
 		return l.watcherBudget.ExhaustedError()
 	}
 	defer l.watcherBudget.Release(caller, 1)
+
 	updates := make(chan watchUpdate, 1)
 	defer l.enqueueUncancellable(func() {
 		if j := l.jobs[id]; j != nil {
 			delete(j.watchers.streams, updates)
 		}
 	})
-	u, err := callLoop(ctx, l, func() (watchUpdate, error) {
+	update, err := callLoop(ctx, l, func() (watchUpdate, error) {
 		if j, err := l.lookUpJobEntry(id); err == nil {
 			j.watchers.add(updates, l.now)
 		}
 		return l.buildWatchUpdate(id), nil
 	})
-	for err == nil {
-		if err = u.send(ctx, stream); err != nil || u.isFinal {
-			break
+	if err != nil {
+		return err
+	}
+
+	for {
+		if err := update.send(ctx, stream); err != nil {
+			return err
+		}
+		if update.isFinal {
+			return nil
 		}
 		select {
-		case u = <-updates:
+		case update = <-updates:
 		case <-ctx.Done():
-			err = context.Cause(ctx)
+			return context.Cause(ctx)
 		}
 	}
-	return err
 }
 
-// send sends the update, and blocks until it is written to the connection. So a client that doesn't read ties up
-// only one update, and a slow client skips to the newest update.
+// send sends the update, and blocks until it is written to the connection. This means that a client that doesn't read
+// ties up only one update, and a slow client skips to the newest update.
 func (u watchUpdate) send(ctx context.Context, stream grpc.ServerStream) error {
 	data, err := u.encode()
 	if err != nil {
 		return err
 	}
+
 	written := make(chan struct{})
 	if err := stream.SendMsg(&rawproto.TrackedMessage{Data: data, OnWritten: func() { close(written) }}); err != nil {
 		return err
@@ -96,15 +111,16 @@ func (w *jobWatchers) add(stream chan watchUpdate, now model.Time) {
 
 // buildWatchUpdate returns the current view of a job.
 func (l *leader) buildWatchUpdate(id model.JobID) watchUpdate {
-	view, err := l.prepareViewWithAdvice(id)
+	finishView, err := l.prepareViewWithAdvice(id)
 	if err != nil {
 		return watchUpdate{encode: func() ([]byte, error) { return nil, err }}
 	}
-	encode := func() ([]byte, error) { return proto.Marshal(&pb.WatchJobResponse{Job: view()}) }
-	return watchUpdate{sync.OnceValues(encode), l.ledger.State().Job(id).Phase.HasEnded()}
+	encode := func() ([]byte, error) { return proto.Marshal(&pb.WatchJobResponse{Job: finishView()}) }
+	return watchUpdate{encode: sync.OnceValues(encode), isFinal: l.ledger.State().Job(id).Phase.HasEnded()}
 }
 
-// scheduleWatchUpdate schedules an update for a job that has changed. Updates are at least minWatchUpdateInterval apart.
+// scheduleWatchUpdate schedules an update for a job that has changed. Updates are at least minWatchUpdateInterval
+// apart.
 func (l *leader) scheduleWatchUpdate(j *jobEntry) {
 	w := &j.watchers
 	if len(w.streams) == 0 || w.isUpdateScheduled {
@@ -119,18 +135,19 @@ func (l *leader) scheduleWatchUpdate(j *jobEntry) {
 	})
 }
 
-// publishWatchUpdate sends a job's current view to its watchers, as soon as the facts behind the view are durable. A watcher
-// that arrives in the meantime doesn't get this update, because its first view is newer.
+// publishWatchUpdate sends a job's current view to its watchers, as soon as the facts behind the view are durable. A
+// watcher that arrives in the meantime doesn't get this update, because its first view is newer.
 func (l *leader) publishWatchUpdate(j *jobEntry) {
 	if len(j.watchers.streams) == 0 {
 		return
 	}
 	j.watchers.earliestUpdateAt = l.now.Add(minWatchUpdateInterval)
-	u := l.buildWatchUpdate(j.id)
+	update := l.buildWatchUpdate(j.id)
 	streams := slices.Collect(maps.Keys(j.watchers.streams))
+
 	l.dispatcher.WhenDurable(func() {
 		for _, stream := range streams {
-			next := u
+			next := update
 			select {
 			case unsent := <-stream:
 				if unsent.isFinal { // keep the final update, even if the job is then removed or retried
@@ -138,7 +155,7 @@ func (l *leader) publishWatchUpdate(j *jobEntry) {
 				}
 			default:
 			}
-			stream <- next
+			stream <- next // never blocks: the channel is now empty, and only the event loop sends on it
 		}
 	})
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// A page token holds the ID of the last item on the previous page. Because lists are sorted by ID, a token needs no state
-// on the coordinator, and remains valid after a failover or the removal of that item.
+// A page token holds the ID of the last item on the previous page. Because lists are sorted by ID, a token needs no
+// state on the coordinator, and remains valid after a failover or the removal of that item.
 
 // pageTokenKind names the list to which a page token belongs.
 type pageTokenKind string
@@ -32,8 +32,8 @@ func (kind pageTokenKind) parseToken(token string) (lastID string, err error) {
 		return "", nil
 	}
 	decoded, err := base64.RawURLEncoding.DecodeString(token)
-	lastID, isOwn := strings.CutPrefix(string(decoded), string(kind))
-	if err != nil || !isOwn || lastID == "" {
+	lastID, isSameKind := strings.CutPrefix(string(decoded), string(kind))
+	if err != nil || !isSameKind || lastID == "" {
 		return "", errBadPageToken
 	}
 	return lastID, nil

@@ -17,6 +17,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A dead letter is a record that a job could not process. A job's dead letters form a list in which each has a
+// position, and they are stored in outputs with one frame for each. The stream alternates between takeNextParts, which
+// finds these outputs on the event loop, and sendPart, which reads them and packs the dead letters into messages.
+//
+// Every message carries the next position and the list's version, so that a client can resume an interrupted read. If
+// the version has changed by then, because dead letters were retried or dropped, the read fails.
+
 // deadLetterStream is one client's read of a job's dead letters. It covers the letters that existed when the read
 // began.
 type deadLetterStream struct {
@@ -31,14 +38,14 @@ type deadLetterStream struct {
 	send             func(*pb.ReadDeadLettersResponse) error
 
 	pendingResponse *pb.ReadDeadLettersResponse
-	pendingBytes    int // the size of the message in the field waiting
+	pendingBytes    int // the size of the dead letters in pendingResponse
 	buffer          frameBuffer
 }
 
-// deadLetterPart is an output that contains dead letters. Its field named from holds the number of its first letter.
+// deadLetterPart is an output that contains dead letters.
 type deadLetterPart struct {
 	*workpb.Output
-	firstPosition model.Position
+	firstPosition model.Position // the position of its first dead letter
 }
 
 // streamDeadLetters streams a job's dead letters.
@@ -57,9 +64,10 @@ func (l *leader) streamDeadLetters(
 		nextPosition:    from,
 		send:            send,
 		pendingResponse: &pb.ReadDeadLettersResponse{},
+		buffer:          l.c.newFrameBuffer(ctx),
 	}
-	r.buffer = l.c.newFrameBuffer(ctx)
 	defer r.buffer.release()
+
 	parts, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) ([]deadLetterPart, error) {
 		r.endPosition = sj.DeadLetters.PositionCount
 		r.retriedPositions.List = slices.Clone(sj.RetriedDeadLetters.List)
@@ -68,22 +76,26 @@ func (l *leader) streamDeadLetters(
 		}
 		return r.takeNextParts()
 	})
-	for err == nil && len(parts) > 0 {
+	if err != nil {
+		return err
+	}
+
+	for len(parts) > 0 {
 		for _, part := range parts {
 			if err := r.sendPart(ctx, part); err != nil {
 				return l.explainReadError(ctx, err, r.checkListUnchanged)
 			}
 		}
 		parts, err = callLoopUnthrottled(ctx, l, r.takeNextParts)
-	}
-	if err != nil {
-		return err
+		if err != nil {
+			return err
+		}
 	}
 	return r.flush()
 }
 
-// deadLetterListVersion returns a version number for a job's list of dead letters. The version changes when letters leave
-// the list or return to it, but not when new letters are appended.
+// deadLetterListVersion returns a version number for a job's list of dead letters. The version changes when letters
+// leave the list or return to it, but not when new letters are appended.
 func deadLetterListVersion(sj *state.Job) uint64 {
 	h := fnv.New64a()
 	dropped := sj.DeadLetters.PositionCount - sj.DeadLetters.DoneRanges.PositionCount
@@ -91,8 +103,8 @@ func deadLetterListVersion(sj *state.Job) uint64 {
 	return h.Sum64()
 }
 
-// checkListUnchanged returns an error if the dead letters have been deleted or changed since the client began to read them. It
-// runs in the owner goroutine.
+// checkListUnchanged returns an error if the dead letters have been deleted or changed since the client began to read
+// them. It runs on the event loop.
 func (r *deadLetterStream) checkListUnchanged() error {
 	switch sj := r.l.ledger.State().Job(r.jobID); {
 	case sj == nil:
@@ -103,44 +115,49 @@ func (r *deadLetterStream) checkListUnchanged() error {
 	return nil
 }
 
-// takeNextParts returns the next outputs that contain dead letters, or an empty list at the end of the read. It runs in the
-// owner goroutine. It never returns an output twice, because only the job's last such output can still grow.
+// takeNextParts returns the next outputs that contain dead letters, or an empty list at the end of the read. It runs on
+// the event loop. It never returns an output twice, because only the job's last such output can still grow.
 func (r *deadLetterStream) takeNextParts() (parts []deadLetterPart, err error) {
 	if err := r.checkListUnchanged(); err != nil {
 		return nil, err
 	}
-	sj := r.l.ledger.State().Job(r.jobID)
-	list := sj.DeadLetters.DoneRanges.List
-	for i := sj.DeadLetters.DoneRanges.FirstEndingAfter(r.nextPosition); r.nextPosition < r.endPosition && i < len(list) && list[i].From < r.endPosition && len(parts) < maxPartsPerGroup; i++ {
-		parts = append(parts, deadLetterPart{list[i].Value, list[i].From})
-		r.nextPosition = list[i].To
+
+	done := &r.l.ledger.State().Job(r.jobID).DeadLetters.DoneRanges
+	for _, span := range done.List[done.FirstEndingAfter(r.nextPosition):] {
+		isPastEnd := r.nextPosition >= r.endPosition || span.From >= r.endPosition
+		if isPastEnd || len(parts) == maxPartsPerGroup {
+			break
+		}
+		parts = append(parts, deadLetterPart{Output: span.Value, firstPosition: span.From})
+		r.nextPosition = span.To
 	}
 	return parts, nil
 }
 
 // sendPart sends the letters of a part. It skips letters that were retried, and letters that the client already has.
 func (r *deadLetterStream) sendPart(ctx context.Context, p deadLetterPart) error {
-	number := p.firstPosition
+	next := p.firstPosition
 	return r.l.c.forEachFrame(ctx, p.Output, &r.buffer, func(frame []byte) error {
 		if frame == nil {
 			return nil
 		}
-		number++
-		if number <= r.startPosition || r.retriedPositions.Overlaps(number-1, number) {
+		position := next
+		next++
+		if position < r.startPosition || r.retriedPositions.Overlaps(position, next) {
 			return nil
 		}
+
 		letter := &pb.DeadLetter{}
 		if err := proto.Unmarshal(frame, letter); err != nil {
 			return damagedOutputError(p.Output, err)
 		}
 		err := r.bufferDeadLetter(letter, len(frame))
-		r.pendingResponse.Next = int64(number)
+		r.pendingResponse.Next = int64(next)
 		return err
 	})
 }
 
-// bufferDeadLetter adds a dead letter to the pending message. If that message is full, add first sends it and starts a new
-// message.
+// bufferDeadLetter adds a dead letter to the pending message. If that message is full, it is sent first.
 func (r *deadLetterStream) bufferDeadLetter(letter *pb.DeadLetter, size int) error {
 	if r.pendingBytes > 0 && r.pendingBytes+size > maxChunkBytes {
 		if err := r.flush(); err != nil {
@@ -152,6 +169,7 @@ func (r *deadLetterStream) bufferDeadLetter(letter *pb.DeadLetter, size int) err
 	return nil
 }
 
+// flush sends the pending message, unless it is empty.
 func (r *deadLetterStream) flush() error {
 	if len(r.pendingResponse.GetLetters()) == 0 {
 		return nil

@@ -18,32 +18,47 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A client receives a result as one file, in chunks, although the result is stored as the separate outputs of many
+// batches. The data passes through three layers:
+//
+//  1. streamResult reads the frames of each output.
+//  2. resultFileWriter joins the outputs in the result's format, so that a CSV file has one header, for example, and an
+//     Arrow stream has one schema.
+//  3. chunkWriter cuts the file into messages, each with a resume token.
+//
+// A token contains the number of complete outputs, a byte offset into the next one, and the state of the join. To
+// resume, the coordinator converts that output again, and discards the bytes before the offset.
+
 // maxChunkBytes is the maximum number of result bytes in one message.
 const maxChunkBytes = 1 << 20
 
 // streamResultAsFile sends a job's result as the chunks of one file.
-func (l *leader) streamResultAsFile(ctx context.Context, id model.JobID, r *pb.ReadResultRequest, send func(*pb.ReadResultResponse) error) error {
-	f := &resultFileWriter{chunks: chunkWriter{send: send}, acceptsRowGroups: r.GetAcceptsPieces()}
-	position := &f.chunks.resumeToken
-	if token := r.GetResumeToken(); len(token) > 0 {
-		isToken := proto.Unmarshal(token, position) == nil && position.Version != nil
-		if !isToken || min(position.OutputsRead, position.ByteOffset) < 0 || !hasValidRanges(position) {
+func (l *leader) streamResultAsFile(
+	ctx context.Context, id model.JobID, r *pb.ReadResultRequest, send func(*pb.ReadResultResponse) error,
+) error {
+	file := &resultFileWriter{chunks: chunkWriter{send: send}, acceptsRowGroups: r.GetAcceptsPieces()}
+	token := &file.chunks.resumeToken
+	if encoded := r.GetResumeToken(); len(encoded) > 0 {
+		isToken := proto.Unmarshal(encoded, token) == nil && token.Version != nil
+		if !isToken || min(token.OutputsRead, token.ByteOffset) < 0 || !hasValidRanges(token) {
 			return rpc.Errorf(api.Invalid, "resume_token is not valid: send that of the last chunk, unchanged")
 		}
-		if position.Job != uint64(id) {
+		if token.Job != uint64(id) {
 			return rpc.Errorf(api.Invalid, "resume_token belongs to another job: clear it to read this result from its start")
 		}
-		f.chunks.bytesToSkip = position.ByteOffset
+		file.chunks.bytesToSkip = token.ByteOffset
 	}
-	position.Job = uint64(id)
-	if err := l.streamResult(ctx, id, position, f, r.GetAllowPartial()); err != nil {
+	token.Job = uint64(id)
+
+	if err := l.streamResult(ctx, id, token, file, r.GetAllowPartial()); err != nil {
 		return err
 	}
-	return f.close()
+	return file.close()
 }
 
 // resultFileWriter joins the outputs of a result into one file. The bytes written for an output depend only on the
-// output itself and on the resume token at its start. So a resumed read produces the same bytes as the first read.
+// output itself and on the resume token at its start. A resumed read therefore produces the same bytes as the first
+// read.
 type resultFileWriter struct {
 	*resultInfo
 	chunks           chunkWriter
@@ -51,22 +66,23 @@ type resultFileWriter struct {
 	textJoiner       *protocol.Joiner
 	arrowJoiner      arrowStreamJoiner
 
-	acceptsRowGroups bool
+	acceptsRowGroups bool // the client can assemble a Parquet file from row groups
 }
 
 func (f *resultFileWriter) writeHeader(info *resultInfo) error {
 	if info.hasParquetRowGroups && !f.acceptsRowGroups {
 		return rpc.Errorf(api.Conflict, "the result is in pieces of a Parquet file: read it with millrace result; or set accepts_pieces")
 	}
-	at := &f.chunks.resumeToken
+
+	token := &f.chunks.resumeToken
 	f.resultInfo = info
-	at.Version = &info.version
-	f.textJoiner = protocol.JoinAfter(at.JoinState, &f.chunks)
-	f.arrowJoiner.firstColumnsHash = at.JoinState
-	if at.OutputsRead == 0 {
+	token.Version = &info.version
+	f.textJoiner = protocol.JoinAfter(token.JoinState, &f.chunks)
+	f.arrowJoiner.firstColumnsHash = token.JoinState
+	if token.OutputsRead == 0 {
 		f.pendingCSVHeader = csvHeader(info.ResultHeader)
 	}
-	return f.chunks.send(&pb.ReadResultResponse{Header: info.ResultHeader, ResumeToken: model.MustMarshal(at)})
+	return f.chunks.send(&pb.ReadResultResponse{Header: info.ResultHeader, ResumeToken: model.MustMarshal(token)})
 }
 
 // csvHeader returns the header line of a CSV result. If the columns are not known in advance, it returns nothing,
@@ -88,13 +104,15 @@ func (f *resultFileWriter) writeFrame(frame []byte) error {
 	if f.hasArrowFrames {
 		return f.writeArrowFrame(frame)
 	}
+
 	// Write the header only when the first output arrives, so that a job that fails before its first record prints
 	// nothing.
 	if err := f.chunks.writeAll(f.pendingCSVHeader); err != nil {
 		return err
 	}
 	f.pendingCSVHeader = nil
-	if frame == nil {
+
+	if frame == nil { // the end of an output
 		tail := f.textJoiner.Tail()
 		f.textJoiner = protocol.JoinAfter(tail, &f.chunks)
 		return f.chunks.endOutput(tail)
@@ -105,12 +123,16 @@ func (f *resultFileWriter) writeFrame(frame []byte) error {
 
 func (f *resultFileWriter) writeArrowFrame(frame []byte) error {
 	kept, err := f.arrowJoiner.dropRepeatedSchema(frame)
-	switch {
-	case frame == nil:
-		return f.chunks.endOutput(f.arrowJoiner.firstColumnsHash)
-	case kept == nil:
+	if err != nil {
 		return err
 	}
+	if frame == nil { // the end of an output
+		return f.chunks.endOutput(f.arrowJoiner.firstColumnsHash)
+	}
+	if kept == nil {
+		return nil
+	}
+
 	head, body, err := frameToIPCMessage(kept)
 	if err != nil {
 		return rpc.Errorf(api.Internal, "%v", err)
@@ -164,10 +186,10 @@ func (c *chunkWriter) writeAll(buffers ...[]byte) error {
 
 // endOutput ends the current output. It sends a message even if there is no data, so that the client's token moves
 // past the output before the output is deleted.
-func (c *chunkWriter) endOutput(carried []byte) error {
+func (c *chunkWriter) endOutput(joinState []byte) error {
 	c.resumeToken.OutputsRead++
 	c.resumeToken.ByteOffset = 0
-	c.resumeToken.JoinState = carried
+	c.resumeToken.JoinState = joinState
 	return c.flush()
 }
 
@@ -177,8 +199,8 @@ func (c *chunkWriter) flush() error {
 	return c.send(&pb.ReadResultResponse{Data: data, ResumeToken: model.MustMarshal(&c.resumeToken)})
 }
 
-// arrowStreamJoiner joins Arrow outputs into one Arrow stream. Each output starts with a schema, and only the first schema
-// is kept. An output's dictionaries replace the earlier dictionaries, which the Arrow stream format allows.
+// arrowStreamJoiner joins Arrow outputs into one Arrow stream. Each output starts with a schema, and only the first
+// schema is kept. An output's dictionaries replace the earlier dictionaries, which the Arrow stream format allows.
 type arrowStreamJoiner struct {
 	firstColumnsHash []byte // the hash of the first output's columns
 	firstColumnsText string // the first output's columns, for error messages; empty in a resumed read
@@ -192,6 +214,7 @@ func (s *arrowStreamJoiner) dropRepeatedSchema(frame []byte) ([]byte, error) {
 	if !isSchema {
 		return frame, nil
 	}
+
 	columns, schema := splitColumnsAndSchema(frame)
 	sum := sha256.Sum256(columns)
 	columnsText := protocol.Clip(string(columns), protocol.MaxReasonBytes)

@@ -1,7 +1,6 @@
 package coordinator
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,20 +14,26 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-// forEachFrame passes each frame of an output to the function take. After the last frame of each batch, it passes nil.
+// Results, dead letters and changes to bookmarks are all stored as outputs, which are sequences of checksummed frames.
+// This file reads an output one frame at a time, within the caller's share of the memory for data in transit. It also
+// converts the errors of such reads into errors for clients.
+
+// forEachFrame passes each frame of an output to visit. After the last frame of each batch, it passes nil.
 func (c *Coordinator) forEachFrame(ctx context.Context, o *workpb.Output, buffer *frameBuffer, visit func(frame []byte) error) error {
 	frames, err := output.Open(ctx, c.config.Store, o)
 	if err != nil {
 		return checkEndOfOutput(o, 0, err)
 	}
 	defer frames.Close()
-	for n := int64(0); ; {
+
+	var batchCount int64
+	for {
 		frame, err := buffer.readFrame(ctx, frames)
 		if err != nil {
-			return checkEndOfOutput(o, n, err)
+			return checkEndOfOutput(o, batchCount, err)
 		}
 		if frame == nil {
-			n++
+			batchCount++
 		}
 		if err := visit(frame); err != nil {
 			return err
@@ -41,7 +46,7 @@ func (c *Coordinator) forEachFrame(ctx context.Context, o *workpb.Output, buffer
 type frameBuffer struct {
 	budget        *admission.Budget
 	caller        string
-	reservedBytes int64 // bytes reserved
+	reservedBytes int64
 	frame         []byte
 }
 
@@ -51,16 +56,19 @@ func (c *Coordinator) newFrameBuffer(ctx context.Context) frameBuffer {
 
 // readFrame returns the next frame, after waiting for enough memory to hold it. A nil frame marks the end of an output.
 func (b *frameBuffer) readFrame(ctx context.Context, from *output.Reader) ([]byte, error) {
-	n, err := from.Frame()
-	if err != nil || n == 0 {
+	frameBytes, err := from.Frame()
+	if err != nil || frameBytes == 0 {
 		return nil, err
 	}
-	if need := n + 2*maxChunkBytes; need > b.reservedBytes {
+
+	// Release the old reservation first, so that a reader never holds memory while it waits for more.
+	neededBytes := frameBytes + 2*maxChunkBytes
+	if neededBytes > b.reservedBytes {
 		b.release()
-		if err := b.budget.Acquire(ctx, b.caller, need); err != nil {
+		if err := b.budget.Acquire(ctx, b.caller, neededBytes); err != nil {
 			return nil, err
 		}
-		b.reservedBytes = need
+		b.reservedBytes = neededBytes
 	}
 	b.frame, err = from.Rest(b.frame)
 	return b.frame, err
@@ -74,14 +82,14 @@ func (b *frameBuffer) release() {
 	}
 }
 
-// checkEndOfOutput converts the error that ended the read of a stored output. It returns nil if the read reached the end
-// cleanly and found the expected number of batch outputs.
-func checkEndOfOutput(o *workpb.Output, outputs int64, err error) error {
+// checkEndOfOutput converts the error that ended the read of a stored output. It returns nil if the read reached the
+// end cleanly and found the expected number of batch outputs.
+func checkEndOfOutput(o *workpb.Output, batchCount int64, err error) error {
 	switch {
-	case err == io.EOF && outputs == o.BatchCount:
+	case err == io.EOF && batchCount == o.BatchCount:
 		return nil
 	case err == io.EOF:
-		return damagedOutputError(o, fmt.Errorf("it has %d outputs in place of %d", outputs, o.BatchCount))
+		return damagedOutputError(o, fmt.Errorf("it has %d outputs in place of %d", batchCount, o.BatchCount))
 	case errors.Is(err, store.ErrMissing):
 		return damagedOutputError(o, errors.New("it is gone from the store"))
 	case api.CodeOf(err) == api.Full:
@@ -90,12 +98,16 @@ func checkEndOfOutput(o *workpb.Output, outputs int64, err error) error {
 	return storeReadError(err)
 }
 
-// explainReadError runs the function check in the owner goroutine. It returns check's error if there is one, and
-// otherwise the read's own error err. A restart, retry or removal of a job deletes objects that a reader still
-// needs. In that case, check's error explains the failure better than "object not found" does.
-func (l *leader) explainReadError(ctx context.Context, err error, check func() error) error {
+// explainReadError returns the error of check, which runs on the event loop, or else readErr. A restart, retry or
+// removal of a job deletes objects that a reader still needs. In that case, check explains the failure better than
+// "object not found" does.
+func (l *leader) explainReadError(ctx context.Context, readErr error, check func() error) error {
+	// If the event loop can't be reached, cause is nil, and readErr is the best explanation.
 	cause, _ := callLoopUnthrottled(ctx, l, func() (error, error) { return check(), nil })
-	return cmp.Or(cause, err)
+	if cause != nil {
+		return cause
+	}
+	return readErr
 }
 
 // storeReadError converts an error from reading the store into an API error. The error's code makes the client retry,

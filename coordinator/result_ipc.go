@@ -9,6 +9,10 @@ import (
 	"github.com/millrace/millrace/coordinator/rawproto"
 )
 
+// Workers store records as Arrow Flight messages, whereas clients receive an Arrow IPC stream. Both formats contain the
+// same header and body, so the coordinator only changes the framing, and never decodes the records. An IPC message
+// consists of a continuation marker, the header's length as a little-endian uint32, the padded header and the body.
+
 // A stored frame of records is encoded as a FlightData message (arrow.flight.protocol). These are its field numbers.
 const (
 	flightHeaderField  = 2
@@ -16,10 +20,15 @@ const (
 	flightBodyField    = 1000
 )
 
+const (
+	ipcPrefixBytes = 8 // the continuation marker and the header's length
+	ipcAlignment   = 8 // a header is padded to a multiple of this size
+)
+
 // ipcContinuationMarker begins every message of an IPC stream.
 var ipcContinuationMarker = []byte{0xff, 0xff, 0xff, 0xff}
 
-// ipcEndOfStream ends an IPC stream.
+// ipcEndOfStream ends an IPC stream. It is a message whose header has the length 0.
 var ipcEndOfStream = append(ipcContinuationMarker[:4:4], 0, 0, 0, 0)
 
 // errNotArrowMessage means that a frame is not an Arrow message.
@@ -32,17 +41,19 @@ func frameToIPCMessage(frame []byte) (head, body []byte, err error) {
 	if !ok || len(header) == 0 {
 		return nil, nil, errNotArrowMessage
 	}
-	padded := (len(header) + 7) &^ 7
-	head = make([]byte, 8+padded)
+
+	paddedBytes := (len(header) + ipcAlignment - 1) / ipcAlignment * ipcAlignment
+	head = make([]byte, ipcPrefixBytes+paddedBytes)
 	copy(head, ipcContinuationMarker)
-	binary.LittleEndian.PutUint32(head[4:], uint32(padded))
-	copy(head[8:], header)
+	binary.LittleEndian.PutUint32(head[len(ipcContinuationMarker):], uint32(paddedBytes))
+	copy(head[ipcPrefixBytes:], header)
+
 	body, _ = rawproto.FindField(frame, flightBodyField)
 	return head, body, nil
 }
 
-// splitColumnsAndSchema splits the first frame of a result's output into two parts: a text with the column names and types,
-// and the schema frame itself.
+// splitColumnsAndSchema splits the first frame of a result's output into two parts: a text with the column names and
+// types, and the schema frame itself.
 func splitColumnsAndSchema(frame []byte) (columns, schema []byte) {
 	if field, _, size := protowire.ConsumeField(frame); field == flightColumnsField {
 		columns, _ = rawproto.FindField(frame[:size], flightColumnsField)

@@ -17,6 +17,10 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
+// Workers write the standard error of a job's programs to the store, in objects called log pages. ReadLogs lists these
+// pages and sends them to the client. To follow a running job, it polls the store until the job ends, and then waits
+// briefly for the workers' last pages (see jobLogFlush).
+
 // logPagePollInterval is how often the store is checked for new log pages while a job is running.
 const logPagePollInterval = time.Second
 
@@ -34,44 +38,53 @@ func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreaming
 	if err != nil {
 		return err
 	}
+
 	return l.serveJobStream(ctx, id, l.readerBudget, func(ctx context.Context, sub *jobSubscriber) error {
-		return l.streamJobLogs(ctx, id, sub, r.GetFollow(), maskSecretsIfStale(ctx, l, id, stream.Send))
+		err := l.streamJobLogs(ctx, id, sub, r.GetFollow(), maskSecretsIfStale(ctx, l, id, stream.Send))
+		// Check that the job still exists. If it was removed, pages may have been skipped without an error.
+		return l.explainReadError(ctx, err, func() error {
+			_, err := l.lookUpJobEntry(id)
+			return err
+		})
 	})
 }
 
 // streamJobLogs sends the log pages that workers have stored. It remembers the name of every page that it has sent.
 // Remembering only the last name would not work, because workers' clocks differ and a new page may sort before an
 // old page.
-func (l *leader) streamJobLogs(ctx context.Context, id model.JobID, sub *jobSubscriber, follow bool, send func(*pb.ReadLogsResponse) error) error {
+func (l *leader) streamJobLogs(
+	ctx context.Context, id model.JobID, sub *jobSubscriber, follow bool, send func(*pb.ReadLogsResponse) error,
+) error {
 	hasEnded, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (bool, error) { return sj.Phase.HasEnded(), nil })
-	sentPages := make(map[string]bool)
-	for follow && !hasEnded && err == nil {
-		if err = l.sendNewLogPages(ctx, id, sentPages, send); err != nil {
-			break
-		}
-		select {
-		case <-time.After(logPagePollInterval):
-		case <-sub.jobEnded:
-			hasEnded = true
-		case <-ctx.Done():
-			err = context.Cause(ctx)
-		}
-	}
-	if follow && err == nil {
-		err = l.awaitLogFlush(ctx, id)
-	}
-	if err == nil {
-		err = l.sendNewLogPages(ctx, id, sentPages, send)
-	}
-	// Check that the job still exists. If it was removed, pages may have been skipped without an error.
-	return l.explainReadError(ctx, err, func() error {
-		_, err := l.lookUpJobEntry(id)
+	if err != nil {
 		return err
-	})
+	}
+
+	sentPages := make(map[string]bool)
+	if follow {
+		for !hasEnded {
+			if err := l.sendNewLogPages(ctx, id, sentPages, send); err != nil {
+				return err
+			}
+			select {
+			case <-time.After(logPagePollInterval):
+			case <-sub.jobEnded:
+				hasEnded = true
+			case <-ctx.Done():
+				return context.Cause(ctx)
+			}
+		}
+		if err := l.awaitLogFlush(ctx, id); err != nil {
+			return err
+		}
+	}
+	return l.sendNewLogPages(ctx, id, sentPages, send)
 }
 
-// sendNewLogPages sends the pages that were not sent yet.
-func (l *leader) sendNewLogPages(ctx context.Context, id model.JobID, sentPages map[string]bool, send func(*pb.ReadLogsResponse) error) error {
+// sendNewLogPages sends the pages that are not in sentPages, and adds their names to it.
+func (l *leader) sendNewLogPages(
+	ctx context.Context, id model.JobID, sentPages map[string]bool, send func(*pb.ReadLogsResponse) error,
+) error {
 	for object, err := range l.c.config.Store.List(ctx, output.LogPrefix(uint64(id)), "") {
 		if err != nil {
 			return storeReadError(err)
@@ -80,6 +93,7 @@ func (l *leader) sendNewLogPages(ctx context.Context, id model.JobID, sentPages 
 			continue
 		}
 		sentPages[object.Name] = true
+
 		page, err := l.readLogPage(ctx, object.Name)
 		if err != nil {
 			return err
@@ -92,16 +106,17 @@ func (l *leader) sendNewLogPages(ctx context.Context, id model.JobID, sentPages 
 }
 
 func (l *leader) readLogPage(ctx context.Context, name string) (*pb.LogPage, error) {
-	b, err := output.ReadSingle(ctx, l.c.config.Store, name, maxLogPageBytes)
+	encoded, err := output.ReadSingle(ctx, l.c.config.Store, name, maxLogPageBytes)
 	if errors.Is(err, store.ErrMissing) {
-		// Treat a missing page as empty. The job was removed, and streamJobLogs reports the removal.
+		// Treat a missing page as empty. The job was removed, and ReadLogs reports the removal.
 		return &pb.LogPage{}, nil
 	}
 	if err != nil {
 		return nil, storeReadError(err)
 	}
+
 	page := &pb.LogPage{}
-	if err := proto.Unmarshal(b, page); err != nil {
+	if err := proto.Unmarshal(encoded, page); err != nil {
 		return nil, damagedOutputError(&workpb.Output{Object: name}, err)
 	}
 	return page, nil
@@ -114,7 +129,7 @@ func (l *leader) readLogPage(ctx context.Context, name string) (*pb.LogPage, err
 // with SessionRequest.flushed_logs. This state is not durable, which means that a new leader waits for no worker.
 type jobLogFlush struct {
 	pendingWorkers map[model.WorkerID]bool
-	done           chan struct{} // closed when pending becomes empty
+	done           chan struct{} // closed when pendingWorkers becomes empty
 	startedAt      time.Time
 }
 
@@ -124,6 +139,7 @@ func (l *leader) expectLogFlush(id model.JobID) {
 	if j == nil {
 		return
 	}
+
 	pending := map[model.WorkerID]bool{}
 	for _, s := range j.sessionsWithData {
 		if l.sessions[s.worker] == s {
@@ -150,7 +166,7 @@ func (l *leader) recordLogFlushed(worker model.WorkerID, id model.JobID) {
 
 // awaitLogFlush waits until the log of an ended job is complete, or logFlushTimeout has passed since the job's end.
 func (l *leader) awaitLogFlush(ctx context.Context, id model.JobID) error {
-	// The caller has already seen the job's end, so this question needn't wait for the coordinator's log.
+	// The caller has already seen the job's end, so this call needn't wait for the coordinator's log.
 	flush, err := callLoopUnthrottled(withAllowStale(ctx, true), l, func() (*jobLogFlush, error) {
 		j, err := l.lookUpJobEntry(id)
 		if err != nil {
@@ -161,6 +177,7 @@ func (l *leader) awaitLogFlush(ctx context.Context, id model.JobID) error {
 	if err != nil || flush == nil {
 		return err
 	}
+
 	select {
 	case <-flush.done:
 	case <-time.After(logFlushTimeout - time.Since(flush.startedAt)):

@@ -27,8 +27,8 @@ var largeOutput = strings.Repeat("x", 399_999) + "\n"
 
 const largeBatches = 4
 
-// dialWithSmallWindow returns a client that knows both coordinators. Its connections have small buffers, which hold little
-// unread data.
+// dialWithSmallWindow returns a client that knows both coordinators. Its connections have small buffers, which hold
+// little unread data.
 func (w *testCoordinator) dialWithSmallWindow(net *fakeNetwork) *api.Client {
 	client, err := api.Dial(firstAddress+","+secondAddress, api.WithGRPC(net.options()...), api.WithGRPC(grpc.WithStaticStreamWindowSize(64<<10)))
 	must.OK(w, err)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"strings"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -22,26 +21,25 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A result consists of the outputs of a job's last stage, in source order. A kept result is read when the job is
-// done. A read-once result is streamed while the job runs, and each part is deleted after it has been read. That
-// deletion is delayed, so that a client can resume after a broken connection. An unordered result is a read-once
-// result whose parts are sent as soon as they are done.
+// This file sends a job's result to a client. The result consists of the outputs of the job's last stage. There are
+// three kinds of result:
+//
+//   - A kept result is read when the job is done, in source order, and can be read again.
+//   - A read-once result is streamed while the job runs, and is deleted as it is read (see result_release.go).
+//   - An unordered result is a read-once result whose parts are sent as soon as they are done (see result_unordered.go).
+//
+// An output is what one batch has produced, and is stored as a sequence of frames. A part is a finished range of the
+// stage, whose stored object may contain the outputs of several batches. A segment is a list of parts. resultStream.run
+// alternates between two steps, so that the event loop never waits for the store or for a client:
+//
+//  1. takeNextSegment runs on the event loop, and lists the parts that are ready.
+//  2. sendSegment runs in the stream's goroutine. It reads the frames of these parts, and passes them to a resultWriter.
+//
+// If no part is ready, run waits until the job changes. A client whose connection breaks can continue with a resume
+// token, which counts the outputs that it has received.
 
-const (
-	// maxBytesInFlight is an upper bound on the bytes that have been sent to a client but not yet read by it. It covers
-	// gRPC's flow-control window, which grows to 16 MiB, plus a few messages.
-	maxBytesInFlight = 24 << 20
-	// maxPartsInFlight limits how many sent parts are kept so that a client can resume. If the parts are tiny, more
-	// parts than this may be in flight, and the client then can't resume.
-	maxPartsInFlight = 100_000
-	// resumeGracePeriod is how long the last parts of a read-once result are kept after they were sent, so that the
-	// client can still resume.
-	resumeGracePeriod = time.Minute
-	// maxPartsPerGroup is how many parts of a result a reader gets from the owner goroutine at a time. Sent parts are
-	// also released in groups: a group ends after maxPartsPerGroup parts or about releaseGroupBytes bytes.
-	maxPartsPerGroup  = 1_000
-	releaseGroupBytes = 1 << 20
-)
+// maxPartsPerGroup is the maximum number of parts in a segment, and in a group of parts that are released together.
+const maxPartsPerGroup = 1_000
 
 // resultWriter receives a result frame by frame. A nil frame ends an output.
 type resultWriter interface {
@@ -54,7 +52,7 @@ type resultInfo struct {
 	*pb.ResultHeader
 	version             uint64 // the job's RequiredFacts
 	hasArrowFrames      bool   // the frames are Arrow messages
-	hasParquetRowGroups bool   // the records are compressed pieces of a Parquet file
+	hasParquetRowGroups bool   // the records are compressed row groups of a Parquet file
 	emptyResultFile     []byte // the file to send if no batch has an output (Plan.empty_result)
 }
 
@@ -68,13 +66,14 @@ type resultStream struct {
 	isStaleRead   bool // this is a stale read, so it doesn't consume a read-once result
 	// resultVersion is the job's RequiredFacts at the time when the client got its first header. It is nil until then.
 	resultVersion *uint64
-	// isPositionSet is true once the fields at and skip are set. Only the owner goroutine uses it.
+	// isPositionSet is true once nextPosition and outputsToSkip refer to the result as it is now stored. Only the event
+	// loop uses it.
 	isPositionSet   bool
 	nextPosition    model.Position // the end of the parts found so far
 	outputsToSkip   int64          // the number of outputs that the client already has
 	isHeaderSent    bool
 	sentBytes       int64 // the total bytes of the frames sent
-	sentParts       int64 // sentParts sent
+	sentParts       int64 // the number of parts sent, if the read consumes the result
 	unreleasedMarks []deliveryMark
 	buffer          frameBuffer
 
@@ -88,35 +87,47 @@ type resultPart struct {
 	from, to model.Position
 }
 
-// resultSegment is the next piece of a result, as returned by resultStream.takeNextSegment.
+// resultSegment is what a resultStream sends next. It is empty if nothing is ready yet.
 type resultSegment struct {
 	// failedJobView is set if the job failed or was cancelled, and so has no result. It returns the job's view.
 	failedJobView  func() *pb.Job
-	header         *resultInfo // set only in the first piece of the result
-	consumesResult bool
+	header         *resultInfo // set only in the first segment
+	consumesResult bool        // the parts are released after they were sent
 	parts          []resultPart
 	isLast         bool
 }
 
-// streamResult writes the result of a job to a resultWriter. It skips the outputs that the client already has, according
-// to the resume token. For an unordered result, it also records the sent ranges in the token.
-func (l *leader) streamResult(ctx context.Context, id model.JobID, token *workpb.ResumeToken, writer resultWriter, allowsPartial bool) error {
+// streamResult writes the result of a job to a resultWriter. It skips the outputs that the client already has,
+// according to the resume token. For an unordered result, it also records the sent ranges in the token.
+func (l *leader) streamResult(
+	ctx context.Context, id model.JobID, token *workpb.ResumeToken, writer resultWriter, allowsPartial bool,
+) error {
 	if allowsStale(ctx) {
 		secrets, err := l.loadSecretsByID(ctx, id)
 		if err != nil {
 			return err
 		}
-		writer = secretGuardWriter{writer, secrets}
+		writer = secretGuardWriter{resultWriter: writer, secrets: secrets}
 	}
-	r := &resultStream{l: l, jobID: id, writer: writer, isStaleRead: allowsStale(ctx), allowsPartial: allowsPartial, buffer: l.c.newFrameBuffer(ctx)}
-	r.resumeToken = token
-	r.resultVersion = r.resumeToken.Version
-	r.outputsToSkip = r.resumeToken.OutputsRead
+
+	r := &resultStream{
+		l:             l,
+		jobID:         id,
+		writer:        writer,
+		allowsPartial: allowsPartial,
+		isStaleRead:   allowsStale(ctx),
+		resultVersion: token.Version,
+		outputsToSkip: token.OutputsRead,
+		buffer:        l.c.newFrameBuffer(ctx),
+		resumeToken:   token,
+	}
 	return l.serveJobStream(ctx, id, l.readerBudget, r.run)
 }
 
+// run sends segments until the result ends, the job fails or the client disconnects.
 func (r *resultStream) run(ctx context.Context, sub *jobSubscriber) error {
 	defer r.buffer.release()
+
 	segment, err := callLoopWithJob(ctx, r.l, r.jobID, func(sj *state.Job) (resultSegment, error) {
 		if err := r.l.checkResultReadable(sj); err != nil {
 			return resultSegment{}, err
@@ -126,85 +137,115 @@ func (r *resultStream) run(ctx context.Context, sub *jobSubscriber) error {
 		}
 		return r.takeNextSegment()
 	})
-	for err == nil {
+	if err != nil {
+		return err
+	}
+
+	for {
 		if segment.failedJobView != nil {
 			return jobOutcomeError(segment.failedJobView())
 		}
-		if err = r.sendSegment(ctx, segment); err != nil {
+		if err := r.sendSegment(ctx, segment); err != nil {
 			return r.l.explainReadError(ctx, err, r.checkResultUnchanged)
-		} else if segment.isLast {
-			break
 		}
+		if segment.isLast {
+			return nil
+		}
+
 		if len(segment.parts) == 0 {
-			if err = sub.awaitJobChange(ctx); err != nil {
-				break
+			if err := sub.awaitJobChange(ctx); err != nil {
+				return err
 			}
 		}
 		segment, err = callLoopUnthrottled(ctx, r.l, r.takeNextSegment)
+		if err != nil {
+			return err
+		}
 	}
-	return err
 }
 
-// takeNextSegment returns the next piece of the result. It runs in the owner goroutine.
+// takeNextSegment returns the parts that are ready to be sent, and advances the read past them. It runs on the event
+// loop.
 func (r *resultStream) takeNextSegment() (resultSegment, error) {
 	if err := r.checkResultUnchanged(); err != nil {
 		return resultSegment{}, err
 	}
-	l := r.l
-	sj := l.ledger.State().Job(r.jobID)
+	sj := r.l.ledger.State().Job(r.jobID)
 	if sj.Phase == state.PhaseFailed || sj.Phase == state.PhaseCancelled {
-		view, err := l.prepareViewWithAdvice(r.jobID)
+		view, err := r.l.prepareViewWithAdvice(r.jobID)
 		return resultSegment{failedJobView: view}, err
 	}
-	stage := sj.ResultStage()
-	done := sj.Phase == state.PhaseDone
+	isDone := sj.Phase == state.PhaseDone
 	// A read-once result may have been sent in part by now, so this error replaces the end of its stream.
-	if done && sj.IsResultIncomplete() && !r.allowsPartial {
-		return resultSegment{}, rpc.Refusal(api.Conflict, note.ResultIncomplete.New("job", l.jobIDs.format(r.jobID), "reason", explainIncompleteResult(sj)))
+	if isDone && sj.IsResultIncomplete() && !r.allowsPartial {
+		refusal := note.ResultIncomplete.New("job", r.l.jobIDs.format(r.jobID), "reason", explainIncompleteResult(sj))
+		return resultSegment{}, rpc.Refusal(api.Conflict, refusal)
 	}
-	if stage == nil || !done && !sj.Settings.ReadOnce {
+	if !isResultReadyToSend(sj) {
 		return resultSegment{}, nil
 	}
-	// Send nothing yet, because the last stage or the column types in the header may still change.
-	if sj.MayReplan() || sj.MayRestartWithWiderTypes() && !sj.Settings.CanReread {
-		return resultSegment{}, nil
-	}
-	if sj.MayLoseResult() {
-		return resultSegment{}, nil
-	}
+
 	if err := r.initAndCheckPosition(sj); err != nil {
 		return resultSegment{}, err
 	}
 	segment := resultSegment{consumesResult: sj.Settings.ReadOnce && !r.isStaleRead}
 	if !r.isHeaderSent {
-		segment.header = &resultInfo{
-			ResultHeader:        &pb.ResultHeader{Format: sj.Plan.ResultFormat, Columns: protocol.PublicColumns(sj.Plan.ResultColumns)},
-			version:             sj.RequiredFacts,
-			hasArrowFrames:      sj.StagePlan(sj.ResultStageIndex()).Output == workpb.OutputKind_OUTPUT_KIND_ARROW,
-			hasParquetRowGroups: sj.StagePlan(sj.ResultStageIndex()).Pieces,
-			emptyResultFile:     sj.Plan.EmptyResult,
-		}
+		segment.header = newResultInfo(sj)
 	}
+
+	stage := sj.ResultStage()
 	if r.unordered != nil {
 		var err error
 		segment.parts, err = r.unordered.unsentParts(stage)
-		segment.isLast = done && len(segment.parts) == 0
+		segment.isLast = isDone && len(segment.parts) == 0
 		return segment, err
 	}
-	list := stage.DoneRanges.List
-	for i := stage.DoneRanges.FirstEndingAfter(r.nextPosition); i < len(list) && list[i].To <= stage.DonePrefixEnd && len(segment.parts) < maxPartsPerGroup; i++ {
-		segment.parts = append(segment.parts, resultPart{list[i].Value, list[i].From, list[i].To})
-		r.nextPosition = list[i].To
+
+	// In source order, a part can be sent only if all parts before it are done too.
+	for _, span := range stage.DoneRanges.List[stage.DoneRanges.FirstEndingAfter(r.nextPosition):] {
+		if span.To > stage.DonePrefixEnd || len(segment.parts) == maxPartsPerGroup {
+			break
+		}
+		segment.parts = append(segment.parts, resultPart{Output: span.Value, from: span.From, to: span.To})
+		r.nextPosition = span.To
 	}
-	segment.isLast = done && r.nextPosition == stage.PositionCount
+	segment.isLast = isDone && r.nextPosition == stage.PositionCount
 	return segment, nil
 }
 
-// initAndCheckPosition sets the position at which the read starts, and checks that the result still exists from that position on.
+// isResultReadyToSend reports whether a client may receive the finished parts of a job's result.
+func isResultReadyToSend(sj *state.Job) bool {
+	switch {
+	case sj.ResultStage() == nil:
+		return false
+	case sj.Phase != state.PhaseDone && !sj.Settings.ReadOnce: // a kept result is sent only when the job is done
+		return false
+	case sj.MayReplan(): // the last stage may still change
+		return false
+	case sj.MayRestartWithWiderTypes() && !sj.Settings.CanReread: // the header's column types may still change
+		return false
+	}
+	return !sj.MayLoseResult()
+}
+
+func newResultInfo(sj *state.Job) *resultInfo {
+	stagePlan := sj.StagePlan(sj.ResultStageIndex())
+	return &resultInfo{
+		ResultHeader:        &pb.ResultHeader{Format: sj.Plan.ResultFormat, Columns: protocol.PublicColumns(sj.Plan.ResultColumns)},
+		version:             sj.RequiredFacts,
+		hasArrowFrames:      stagePlan.Output == workpb.OutputKind_OUTPUT_KIND_ARROW,
+		hasParquetRowGroups: stagePlan.Pieces,
+		emptyResultFile:     sj.Plan.EmptyResult,
+	}
+}
+
+// initAndCheckPosition sets the position at which the read starts, and checks that the result still exists from that
+// position on.
 func (r *resultStream) initAndCheckPosition(sj *state.Job) error {
 	if !r.isPositionSet {
 		r.isPositionSet = true
 		r.resultVersion = proto.Uint64(sj.RequiredFacts)
+		// The token counts outputs from the result's beginning, but the read starts after those that were released.
 		r.outputsToSkip -= sj.ResultOutputsRead
 		r.nextPosition = sj.ResultReadPosition
 		if sj.DeliversUnordered(sj.ResultStageIndex()) {
@@ -213,13 +254,14 @@ func (r *resultStream) initAndCheckPosition(sj *state.Job) error {
 			r.nextPosition = r.unordered.firstMissingFrom(0)
 		}
 	}
+
 	if r.outputsToSkip < 0 || r.nextPosition < sj.ResultReadPosition {
 		return rpc.Errorf(api.Conflict, "the result of job %s was read already, and can be read once; submit the job again", r.l.jobIDs.format(r.jobID))
 	}
 	return nil
 }
 
-// sendSegment writes a piece of the result, and reports the progress to the ledger.
+// sendSegment writes a segment, and reports the progress to the ledger.
 func (r *resultStream) sendSegment(ctx context.Context, segment resultSegment) error {
 	if segment.header != nil {
 		r.isHeaderSent = true
@@ -227,25 +269,28 @@ func (r *resultStream) sendSegment(ctx context.Context, segment resultSegment) e
 			return err
 		}
 	}
-	for _, p := range segment.parts {
-		front, err := r.sendPart(ctx, p)
+
+	for _, part := range segment.parts {
+		sentUpTo, err := r.sendPart(ctx, part)
 		if err != nil {
 			return err
 		}
 		if segment.consumesResult {
-			r.releaseDeliveredParts(front)
+			r.releaseDeliveredParts(sentUpTo)
 		}
 	}
 	if segment.consumesResult && len(segment.parts) > 0 {
 		r.reportProgress(ledger.ResultSent{Job: r.jobID, To: r.nextPosition})
 	}
-	if segment.isLast && r.outputsToSkip > 0 {
+
+	if !segment.isLast {
+		return nil
+	}
+	if r.outputsToSkip > 0 {
 		return rpc.Errorf(api.Conflict, "the resume position is %d outputs past the end of the result; read it again from its beginning", r.outputsToSkip)
 	}
-	if segment.isLast && segment.consumesResult {
-		l := r.l
-		all := ledger.ResultConsumed{Job: r.jobID, To: r.nextPosition}
-		time.AfterFunc(resumeGracePeriod, func() { l.enqueueUncancellable(func() { l.releaseRemainingParts(all) }) })
+	if segment.consumesResult {
+		r.scheduleFinalRelease()
 	}
 	return nil
 }
@@ -260,22 +305,25 @@ func (r *resultStream) sendPart(ctx context.Context, p resultPart) (model.Positi
 	return r.nextPosition, err
 }
 
-// sendPartOutputs writes those outputs of a part that the client doesn't have yet. For each output, it calls the given
-// callback just before it writes the end of the output.
+// sendPartOutputs writes those outputs of a part that the client doesn't have yet. For each output, it calls
+// beforeOutputEnd just before it writes the end of the output.
 func (r *resultStream) sendPartOutputs(ctx context.Context, p resultPart, beforeOutputEnd func()) error {
 	if r.outputsToSkip >= p.GetBatchCount() {
 		r.outputsToSkip -= p.GetBatchCount()
 		return nil
 	}
+
 	return r.l.c.forEachFrame(ctx, p.Output, &r.buffer, func(frame []byte) error {
+		isOutputEnd := frame == nil
 		if r.outputsToSkip > 0 {
-			if frame == nil {
+			if isOutputEnd {
 				r.outputsToSkip--
 			}
 			return nil
 		}
+
 		r.sentBytes += int64(len(frame))
-		if frame == nil {
+		if isOutputEnd {
 			beforeOutputEnd()
 		}
 		return r.writer.writeFrame(frame)
@@ -284,20 +332,22 @@ func (r *resultStream) sendPartOutputs(ctx context.Context, p resultPart, before
 
 // checkResultReadable returns an error if a job has no result that a client can read.
 func (l *leader) checkResultReadable(sj *state.Job) error {
-	switch {
-	case sj.PlanOnly:
+	if sj.PlanOnly {
 		return rpc.Errorf(api.Conflict, "job %s was only planned: it has no result", l.jobIDs.format(sj.ID))
-	case wire.HasExternalOutput(sj.EncodedSpec):
-		if to := wire.DecodeSpec(sj.EncodedSpec).GetSink(); to.GetFiles() == nil {
-			return rpc.Errorf(api.Conflict, "the result of job %s goes to %s; read it there", l.jobIDs.format(sj.ID), jobspec.Destination(to))
-		}
-		return rpc.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.jobIDs.format(sj.ID), wire.DecodeSpec(sj.EncodedSpec).GetSink().GetFiles().GetFolder())
 	}
-	return nil
+	if !wire.HasExternalOutput(sj.EncodedSpec) {
+		return nil
+	}
+
+	sink := wire.DecodeSpec(sj.EncodedSpec).GetSink()
+	if files := sink.GetFiles(); files != nil {
+		return rpc.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.jobIDs.format(sj.ID), files.GetFolder())
+	}
+	return rpc.Errorf(api.Conflict, "the result of job %s goes to %s; read it there", l.jobIDs.format(sj.ID), jobspec.Destination(sink))
 }
 
-// checkResultUnchanged returns an error if the result has been deleted or replaced since the client began to read it. It runs in
-// the owner goroutine.
+// checkResultUnchanged returns an error if the result has been deleted or replaced since the client began to read it.
+// It runs on the event loop.
 func (r *resultStream) checkResultUnchanged() error {
 	switch sj := r.l.ledger.State().Job(r.jobID); {
 	case sj == nil:
@@ -329,8 +379,8 @@ func explainIncompleteResult(sj *state.Job) string {
 	return strings.Join(reasons, ", and ")
 }
 
-// jobOutcomeError returns the error that a client gets when it reads the result of a failed or cancelled job. It returns
-// nil for other jobs.
+// jobOutcomeError returns the error that a client gets when it reads the result of a failed or cancelled job. It
+// returns nil for other jobs.
 func jobOutcomeError(view *pb.Job) error {
 	switch view.GetState() {
 	case pb.JobState_JOB_STATE_FAILED:

@@ -126,8 +126,8 @@ func joinChunks(all []*pb.ReadResultResponse) string {
 	return file.String()
 }
 
-// wantResumableResult checks that a result has the wanted content when it is resumed after any of its chunks. It also resumes
-// a second time, after the header of the first resumed read.
+// wantResumableResult checks that a result has the wanted content when it is resumed after any of its chunks. It also
+// resumes a second time, after the header of the first resumed read.
 func (w *testCoordinator) wantResumableResult(id, want string) {
 	w.Helper()
 	all, err := w.readChunks(id, nil)

@@ -12,9 +12,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// unorderedProgress tracks a client's progress in an unordered result, whose parts are sent as soon as they are done. The
-// ledger doesn't know in which order the parts were sent, so the client's resume token lists the ranges that the
+// unorderedProgress tracks a client's progress in an unordered result, whose parts are sent as soon as they are done.
+// The ledger doesn't know in which order the parts were sent, so the client's resume token lists the ranges that the
 // client has received.
+//
+// In the token, ReadBounds contains the start and the end of each received range, in ascending order. At most one more
+// part has been sent partly: it starts at PartialRangeFrom, and the client has PartialRangeOutputs of its outputs.
 type unorderedProgress struct {
 	receivedRanges batching.PositionSet
 	resumeToken    *workpb.ResumeToken
@@ -22,19 +25,22 @@ type unorderedProgress struct {
 
 func newUnorderedProgress(token *workpb.ResumeToken) *unorderedProgress {
 	u := &unorderedProgress{resumeToken: token}
-	for r := range slices.Chunk(token.ReadBounds, 2) {
-		u.receivedRanges.Add(model.Position(r[0]), model.Position(r[1]))
+	for bounds := range slices.Chunk(token.ReadBounds, 2) {
+		u.receivedRanges.Add(model.Position(bounds[0]), model.Position(bounds[1]))
 	}
 	return u
 }
 
-// hasValidRanges reports whether the ranges in a client's resume token are well formed, as newUnorderedProgress requires.
+// hasValidRanges reports whether the ranges in a client's resume token are well formed, as newUnorderedProgress
+// requires.
 func hasValidRanges(token *workpb.ResumeToken) bool {
-	r := token.ReadBounds
-	return token.PartialRangeOutputs >= 0 && len(r)%2 == 0 && slices.IsSorted(append([]int64{0}, r...))
+	bounds := token.ReadBounds
+	ascendFromZero := slices.IsSorted(append([]int64{0}, bounds...))
+	return token.PartialRangeOutputs >= 0 && len(bounds)%2 == 0 && ascendFromZero
 }
 
-// firstMissingFrom returns the first position that the client doesn't have yet. The search starts at the given position.
+// firstMissingFrom returns the first position that the client doesn't have yet. The search starts at the given
+// position.
 func (u *unorderedProgress) firstMissingFrom(at model.Position) model.Position {
 	if u.receivedRanges.Overlaps(at, at+1) {
 		return u.receivedRanges.List[u.receivedRanges.FirstEndingAfter(at)].To
@@ -44,52 +50,60 @@ func (u *unorderedProgress) firstMissingFrom(at model.Position) model.Position {
 
 // unsentParts returns finished parts that the reader doesn't have yet. A partly sent part comes first.
 func (u *unorderedProgress) unsentParts(stage *state.Stage) (parts []resultPart, _ error) {
+	done := &stage.DoneRanges
 	at := u.firstMissingFrom(0)
 	maxParts := maxPartsPerGroup
-	if begun := model.Position(u.resumeToken.PartialRangeFrom); u.firstMissingFrom(begun) == begun && stage.DoneRanges.Overlaps(begun, begun+1) {
-		at = begun
+	partial := model.Position(u.resumeToken.PartialRangeFrom)
+	if isMissing := u.firstMissingFrom(partial) == partial; isMissing && done.Overlaps(partial, partial+1) {
+		at = partial
 		maxParts = 1
 	}
-	for i := stage.DoneRanges.FirstEndingAfter(at); i < len(stage.DoneRanges.List) && len(parts) < maxParts; i = stage.DoneRanges.FirstEndingAfter(at) {
-		span := stage.DoneRanges.List[i]
+
+	for len(parts) < maxParts {
+		i := done.FirstEndingAfter(at)
+		if i == len(done.List) {
+			break
+		}
+		span := done.List[i]
 		at = u.firstMissingFrom(span.To)
 		if u.firstMissingFrom(span.From) >= span.To {
-			continue
+			continue // the client has all of this part
 		}
 		// The client has only some of this part, so the read can't resume. That happens if outputs were merged
 		// after another reader had read past them.
 		if span.Value != nil && u.receivedRanges.Overlaps(span.From, span.To) {
 			return nil, rpc.Errorf(api.Conflict, "an unordered result can't be resumed from this place: read it again from its beginning")
 		}
-		parts = append(parts, resultPart{span.Value, span.From, span.To})
+		parts = append(parts, resultPart{Output: span.Value, from: span.From, to: span.To})
 	}
 	return parts, nil
 }
 
-// markReceived records that the client has received a part.
+// markReceived records that the client has received a part, and updates the resume token.
 func (u *unorderedProgress) markReceived(p resultPart) {
 	u.receivedRanges.Add(p.from, p.to)
 	u.resumeToken.ReadBounds = u.resumeToken.ReadBounds[:0]
 	u.resumeToken.PartialRangeOutputs = 0
-	for _, x := range u.receivedRanges.List {
-		u.resumeToken.ReadBounds = append(u.resumeToken.ReadBounds, int64(x.From), int64(x.To))
+	for _, received := range u.receivedRanges.List {
+		u.resumeToken.ReadBounds = append(u.resumeToken.ReadBounds, int64(received.From), int64(received.To))
 	}
 }
 
-// sendUnorderedPart is like sendPartOutputs, but for an unordered result. The resume token is sent at the end of each output,
-// so sendUnorderedPart updates the token just before that.
+// sendUnorderedPart is like sendPartOutputs, but for an unordered result. The resume token is sent at the end of each
+// output, so sendUnorderedPart updates the token just before that.
 func (r *resultStream) sendUnorderedPart(ctx context.Context, p resultPart) error {
-	u := r.unordered
-	if u.resumeToken.PartialRangeOutputs >= p.GetBatchCount() {
-		u.markReceived(p)
+	progress := r.unordered
+	if progress.resumeToken.PartialRangeOutputs >= p.GetBatchCount() {
+		progress.markReceived(p)
 		return nil
 	}
-	u.resumeToken.PartialRangeFrom = int64(p.from)
-	r.outputsToSkip = u.resumeToken.PartialRangeOutputs
+
+	progress.resumeToken.PartialRangeFrom = int64(p.from)
+	r.outputsToSkip = progress.resumeToken.PartialRangeOutputs
 	return r.sendPartOutputs(ctx, p, func() {
-		u.resumeToken.PartialRangeOutputs++
-		if u.resumeToken.PartialRangeOutputs == p.BatchCount {
-			u.markReceived(p)
+		progress.resumeToken.PartialRangeOutputs++
+		if progress.resumeToken.PartialRangeOutputs == p.BatchCount {
+			progress.markReceived(p)
 		}
 	})
 }

@@ -14,37 +14,54 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// millrace replay runs one batch of a job again on the user's machine, so that the user can debug it. GetBatch supplies
+// what a worker would have received: the job's context and a lease. The user either names a range of the input, or gets
+// the batch that has failed.
+//
+// The ledger doesn't keep the leases of finished batches, so most leases here are synthetic: they are rebuilt from the
+// plan, and are never granted. The parts of files that they read are filled in afterwards (see
+// inspect_replay_files.go).
+
 // GetBatch returns the lease and the context of a batch, for millrace replay.
 func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*workpb.GetBatchResponse, error) {
 	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionView)
 	if err != nil {
 		return nil, err
 	}
+
 	var files sourceFiles
-	size, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (int, error) {
+	responseBytes, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (int, error) {
 		files = l.jobSourceFiles(sj)
 		// Count the spec twice, because it is held both decoded and encoded.
 		return 2*(len(sj.EncodedSpec)+int(sj.SpecOverflow().GetObjectBytes())) + replayBatchMemoryBytes, nil
 	})
-	if err == nil {
-		err = admission.ReserveResponseMemory(ctx, size)
-	}
-	wanted := r.GetRange()
-	if err == nil && r.GetPlace() != nil {
-		wanted, err = files.placeToRange(ctx, r.GetPlace())
-	}
 	if err != nil {
 		return nil, err
 	}
+	if err := admission.ReserveResponseMemory(ctx, responseBytes); err != nil {
+		return nil, err
+	}
+
+	wanted := r.GetRange()
+	if r.GetPlace() != nil {
+		wanted, err = files.placeToRange(ctx, r.GetPlace())
+		if err != nil {
+			return nil, err
+		}
+	}
+
 	var uploadsKept bool
 	batch, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (*workpb.GetBatchResponse, error) {
 		files = l.jobSourceFiles(sj)
 		uploadsKept = !sj.Phase.HasEnded() || sj.IsResumable || sj.CanRetryDeadLetters()
-		return (&replayFinder{l, sj, l.jobIDs.format(id)}).findBatch(wanted)
+		finder := &replayFinder{l: l, job: sj, jobName: l.jobIDs.format(id)}
+		return finder.findBatch(wanted)
 	})
 	if err != nil {
 		return nil, err
 	}
+
+	// Fill in what has to be read from the store.
 	batch.Context, err = s.c.overflowReader.Context(ctx, batch.GetContext())
 	if err != nil {
 		return nil, files.unreadableError(err)
@@ -61,7 +78,7 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 // replayBatchMemoryBytes estimates the memory for a batch of maxReplayedFiles files, without its job's spec.
 const replayBatchMemoryBytes = 4 << 20
 
-// replayFinder finds the batch that a user wants to run locally.
+// replayFinder finds the batch that a user wants to run locally. It runs on the event loop.
 type replayFinder struct {
 	l       *leader
 	job     *state.Job
@@ -82,11 +99,12 @@ func (r *replayFinder) findBatch(wanted *pb.Range) (*workpb.GetBatchResponse, er
 	if r.job.StagePlan(stage).GetCut().GetSerial() {
 		return nil, rpc.Errorf(api.Conflict, "job %s follows its input and keeps no batches: there is nothing to replay", r.jobName)
 	}
+
 	// Use a temporary entry and not the leader's cache, because the job may have ended.
-	j := &jobEntry{id: r.job.ID, name: r.jobName}
-	shared, _ := j.buildStageContext(stage, r.job, nil)
-	lease.ContextDigest = shared.GetDigest()
-	return &workpb.GetBatchResponse{Context: shared, Lease: lease}, nil
+	entry := &jobEntry{id: r.job.ID, name: r.jobName}
+	jobContext, _ := entry.buildStageContext(stage, r.job, nil)
+	lease.ContextDigest = jobContext.GetDigest()
+	return &workpb.GetBatchResponse{Context: jobContext, Lease: lease}, nil
 }
 
 // findLease returns the lease of the batch to replay. The lease's splits may still have to be filled in.
@@ -113,37 +131,40 @@ func noPlanError(job string) error {
 	return rpc.Errorf(api.Conflict, "job %s has no plan, and so no batches", job)
 }
 
-// failedBatchLease returns the lease of the job's failed batch. In a running job, this is a batch that is currently failing.
-// In an ended job, it is the batch that made the job fail.
+// failedBatchLease returns the lease of the job's failed batch. In a running job, this is a batch that is currently
+// failing. In an ended job, it is the batch that made the job fail.
 func (r *replayFinder) failedBatchLease() (*workpb.Lease, error) {
 	if lease := r.l.ledger.FailedBatchLease(r.job.ID); lease != nil {
 		return lease, nil
 	}
-	f := r.job.Failure
-	at := model.RangeFromProto(f.GetRange())
+
+	failure := r.job.Failure
+	failedRange := model.RangeFromProto(failure.GetRange())
 	switch {
-	case f == nil:
+	case failure == nil:
 		return nil, rpc.Errorf(api.Conflict, "no batch of job %s has failed: name the batch to replay as FILE:FROM-TO, or a failed invocation as letter N", r.jobName)
-	case at.To == 0:
-		return nil, rpc.Errorf(api.Conflict, "job %s did not end because of a batch (%s): name the batch to replay as FILE:FROM-TO", r.jobName, cmp.Or(f.Reason, "it was cancelled"))
-	case at.Stage == 0:
+	case failedRange.To == 0:
+		return nil, rpc.Errorf(api.Conflict, "job %s did not end because of a batch (%s): name the batch to replay as FILE:FROM-TO", r.jobName, cmp.Or(failure.Reason, "it was cancelled"))
+	case failedRange.Stage == 0:
 		return nil, rpc.Errorf(api.Conflict, "job %s failed when it was planned, before it had any batch; millrace run --explain plans it here", r.jobName)
-	case at.Stage > len(r.job.Plan.Stages):
+	case failedRange.Stage > len(r.job.Plan.Stages):
 		return nil, rpc.Errorf(api.Conflict, "the batch that ended the retry of job %s was in a stage that is not kept", r.jobName)
-	case f.Kind == model.KindMerge || len(model.StageReads(r.job.Plan, at.Stage)) > 0:
-		return nil, rpc.Errorf(api.Conflict, "the batch that ended job %s read the output of stage %s: it can be replayed only while the job is running or paused", r.jobName, r.inputStageName(f))
+	case failure.Kind == model.KindMerge || len(model.StageReads(r.job.Plan, failedRange.Stage)) > 0:
+		return nil, rpc.Errorf(api.Conflict, "the batch that ended job %s read the output of stage %s: it can be replayed only while the job is running or paused", r.jobName, r.inputStageName(failure))
 	}
-	lease := r.buildSyntheticLease(at)
-	size := int64(0)
-	for _, s := range f.Splits {
-		size += s.To - s.From
+
+	lease := r.buildSyntheticLease(failedRange)
+	// Use the splits that the failure has recorded only if they cover the whole batch, and name their files.
+	var splitsSize int64
+	for _, split := range failure.Splits {
+		splitsSize += split.To - split.From
 	}
-	if size == int64(at.To-at.From) && r.job.Plan.FileList == nil {
-		lease.Splits = f.Splits
+	if splitsSize == int64(failedRange.To-failedRange.From) && r.job.Plan.FileList == nil {
+		lease.Splits = failure.Splits
 	}
-	lease.Kind = f.Kind
-	lease.Batch = f.Batch
-	lease.Attempt = f.Attempt
+	lease.Kind = failure.Kind
+	lease.Batch = failure.Batch
+	lease.Attempt = failure.Attempt
 	return lease, nil
 }
 
@@ -160,21 +181,21 @@ func (r *replayFinder) inputStageName(f *facts.JobFailure) string {
 }
 
 // buildSyntheticLease builds a synthetic lease for a range. The lease is never granted.
-func (r *replayFinder) buildSyntheticLease(at model.Range) *workpb.Lease {
+func (r *replayFinder) buildSyntheticLease(inputRange model.Range) *workpb.Lease {
 	maxBad := r.job.BadRecordLimit()
-	skip := maxBad.Of(float64(at.To - at.From))
+	deadLetterBudget := maxBad.Of(float64(inputRange.To - inputRange.From))
 	if maxBad.Share > 0 {
-		skip++
+		deadLetterBudget++
 	}
-	timeout := r.job.StepLimits().OfBatches(r.job.StagePlan(at.Stage)).GetTimeout()
+	timeout := r.job.StepLimits().OfBatches(r.job.StagePlan(inputRange.Stage)).GetTimeout()
 	return &workpb.Lease{
 		Fence:            &workpb.Fence{},
 		Kind:             model.KindProcess,
-		Range:            at.Proto(),
+		Range:            inputRange.Proto(),
 		Batch:            1,
 		Attempt:          1,
 		Slots:            1,
-		DeadLetterBudget: skip,
+		DeadLetterBudget: deadLetterBudget,
 		Timeout:          timeout,
 	}
 }

@@ -15,11 +15,15 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/filelist"
 )
 
+// A stage that scans files addresses its input by position, as if its fragments (usually whole files) were laid end to
+// end. Users, however, name a place within one file, and a lease lists splits, which are the parts of fragments that it
+// reads. This file converts between the three by walking through the fragments, which a large plan keeps in the store.
+
 // maxReplayedFiles is the maximum number of files in a batch that a user selects for replay.
 const maxReplayedFiles = 10_000
 
 // sourceFiles gives access to the fragments of a job's source. Its methods may read the store, so they run outside
-// the owner goroutine.
+// the event loop.
 type sourceFiles struct {
 	fileListReader *filelist.Reader
 	jobName        string
@@ -28,11 +32,16 @@ type sourceFiles struct {
 }
 
 func (l *leader) jobSourceFiles(sj *state.Job) sourceFiles {
-	return sourceFiles{l.c.fileListReader, l.jobIDs.format(sj.ID), sj.Plan, sj.FragmentCount}
+	return sourceFiles{
+		fileListReader: l.c.fileListReader,
+		jobName:        l.jobIDs.format(sj.ID),
+		plan:           sj.Plan,
+		fragmentCount:  sj.FragmentCount,
+	}
 }
 
-// fragmentsFrom yields the job's fragments, starting at the index first. It omits fragments that the plan no longer holds.
-// An error ends the sequence.
+// fragmentsFrom yields the job's fragments, starting at the index first. It omits fragments that the plan no longer
+// holds. An error ends the sequence.
 func (s sourceFiles) fragmentsFrom(ctx context.Context, first int) iter.Seq2[*workpb.Fragment, error] {
 	if list := wire.FileListWithoutLayout(s.plan); list != nil {
 		return s.fileListReader.From(ctx, list, int64(first))
@@ -57,23 +66,24 @@ func (s sourceFiles) lacksSplits(lease *workpb.Lease) bool {
 
 // splitsInRange returns the parts of the source files that a range of a scanning stage covers.
 func (s sourceFiles) splitsInRange(ctx context.Context, at *pb.Range) (splits []*workpb.Split, _ error) {
-	first, last := model.ScannedFragmentRange(s.plan.Stages[at.GetStage()-1], s.fragmentCount)
-	i := uint32(first)
-	start := int64(0)
-	for f, err := range s.fragmentsFrom(ctx, first) {
-		if int(i) == last {
+	first, limit := model.ScannedFragmentRange(s.plan.Stages[at.GetStage()-1], s.fragmentCount)
+	index := uint32(first)
+	start := int64(0) // the position at which the current fragment starts
+	for fragment, err := range s.fragmentsFrom(ctx, first) {
+		if int(index) == limit {
 			break
 		}
 		if err != nil {
 			return nil, s.unreadableError(err)
 		}
-		end := start + f.GetExtent()
+
+		end := start + fragment.GetExtent()
 		if end > at.GetFrom() {
 			splits = append(splits, &workpb.Split{
-				Fragment: i,
+				Fragment: index,
 				From:     max(at.GetFrom()-start, 0),
 				To:       min(at.GetTo(), end) - start,
-				Source:   f,
+				Source:   fragment,
 			})
 		}
 		if len(splits) > maxReplayedFiles {
@@ -82,7 +92,8 @@ func (s sourceFiles) splitsInRange(ctx context.Context, at *pb.Range) (splits []
 		if end >= at.GetTo() {
 			return splits, nil
 		}
-		i++
+
+		index++
 		start = end
 	}
 	return nil, s.fileNotInPlanError()
@@ -90,37 +101,41 @@ func (s sourceFiles) splitsInRange(ctx context.Context, at *pb.Range) (splits []
 
 // placeToRange converts a place within one file to a range of positions. The range refers to the first stage that scans
 // the file. If the place has no end, the range extends to the end of the file.
-func (s sourceFiles) placeToRange(ctx context.Context, p *pb.Place) (*pb.Range, error) {
+func (s sourceFiles) placeToRange(ctx context.Context, place *pb.Place) (*pb.Range, error) {
 	if s.plan == nil {
 		return nil, noPlanError(s.jobName)
 	}
+
 	starts := []int64{0} // the start position of each fragment so far
-	for f, err := range s.fragmentsFrom(ctx, 0) {
+	for fragment, err := range s.fragmentsFrom(ctx, 0) {
 		if err != nil {
 			return nil, s.unreadableError(err)
 		}
-		if file := p.GetFile(); file != "" && file != f.GetPath() && file != f.GetName() {
-			starts = append(starts, starts[len(starts)-1]+f.GetExtent())
+		if file := place.GetFile(); file != "" && file != fragment.GetPath() && file != fragment.GetName() {
+			starts = append(starts, starts[len(starts)-1]+fragment.GetExtent())
 			continue
 		}
-		from := p.GetFrom()
-		to := cmp.Or(p.GetTo(), f.GetExtent())
+
+		from := place.GetFrom()
+		to := cmp.Or(place.GetTo(), fragment.GetExtent())
 		switch {
-		case p.GetFile() == "" && s.fragmentCount > 1:
+		case place.GetFile() == "" && s.fragmentCount > 1:
 			return nil, rpc.Errorf(api.Invalid, "job %s reads %d files: name one, as in FILE:%d-%d", s.jobName, s.fragmentCount, from, to)
-		case from < 0 || from >= to || to > f.GetExtent():
-			return nil, rpc.Errorf(api.Invalid, "there is nothing from %d to %d: the file goes from 0 to %d", from, to, f.GetExtent())
-		case f.GetWhole() && to-from < f.GetExtent():
+		case from < 0 || from >= to || to > fragment.GetExtent():
+			return nil, rpc.Errorf(api.Invalid, "there is nothing from %d to %d: the file goes from 0 to %d", from, to, fragment.GetExtent())
+		case fragment.GetWhole() && to-from < fragment.GetExtent():
 			return nil, rpc.Errorf(api.Invalid, "the file can't be cut: leave out the positions")
 		}
+
 		index := len(starts) - 1
 		for i, stage := range s.plan.Stages {
-			if first, end := model.ScannedFragmentRange(stage, s.fragmentCount); model.IsScanStage(stage) && first <= index && index < end {
+			first, end := model.ScannedFragmentRange(stage, s.fragmentCount)
+			if model.IsScanStage(stage) && first <= index && index < end {
 				start := starts[index] - starts[first]
 				return &pb.Range{Stage: uint32(i + 1), From: start + from, To: start + to}, nil
 			}
 		}
-		break
+		break // no stage scans this file
 	}
 	return nil, s.fileNotInPlanError()
 }

@@ -15,12 +15,17 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// Size limits for an answer of Inspect.
+// Inspect answers several questions about jobs and workers at once, so that a web page gets a consistent picture from
+// one call. It works in two phases. On the event loop, the build methods copy what they need from the ledger, and
+// return messages that are still incomplete. Each method registers the rest of its work with runAfterLoop, and Inspect
+// then runs these steps in its own goroutine to mask secrets, truncate texts and fill in the messages.
+
+// Size limits for a response of Inspect.
 const (
-	maxInspectRows         = 100    // the most jobs or workers in a list
-	maxInspectBatches      = 20     // the most running batches shown for a job
-	maxInspectRowBytes     = 700    // the most bytes for one job or worker in a list
-	maxInspectSectionBytes = 20_000 // the most bytes for a job's status, its spec, or its batches and waits
+	maxInspectRows         = 100    // jobs or workers in a list
+	maxInspectBatches      = 20     // running batches shown for a job
+	maxInspectRowBytes     = 700    // bytes for one job or worker in a list
+	maxInspectSectionBytes = 20_000 // bytes for a job's status, its spec, or its batches and waits
 )
 
 // inspectService implements Inspect, the call that web pages and monitors use.
@@ -29,8 +34,7 @@ type inspectService struct {
 	c *Coordinator
 }
 
-// inspectCall is the state of one Inspect call. The owner goroutine collects the data. Masking secrets and
-// shortening texts take longer and may read the store, so they run afterwards in the call's own goroutine.
+// inspectCall is the state of one Inspect call.
 type inspectCall struct {
 	*leader
 	callCtx        context.Context
@@ -40,12 +44,14 @@ type inspectCall struct {
 	certificateExpiresAt time.Time // zero without TLS
 }
 
+// runAfterLoop postpones work that is slow or reads the store, so that it doesn't block the event loop.
 func (in *inspectCall) runAfterLoop(f func()) { in.afterLoopSteps = append(in.afterLoopSteps, f) }
 
-// Inspect answers from the leader's memory.
+// Inspect answers from the leader's memory, without waiting for the log.
 func (s *inspectService) Inspect(ctx context.Context, r *pb.InspectRequest) (*pb.InspectResponse, error) {
-	if n := max(len(r.GetJobs()), len(r.GetJobLists()), len(r.GetWorkerLists()), len(r.GetWorkers())); n > protocol.MaxQuestions {
-		return nil, rpc.Errorf(api.Invalid, "the request has %d questions of one kind; at most %d are allowed", n, protocol.MaxQuestions)
+	questions := max(len(r.GetJobs()), len(r.GetJobLists()), len(r.GetWorkerLists()), len(r.GetWorkers()))
+	if questions > protocol.MaxQuestions {
+		return nil, rpc.Errorf(api.Invalid, "the request has %d questions of one kind; at most %d are allowed", questions, protocol.MaxQuestions)
 	}
 	l, err := s.c.requireLeader(ctx)
 	if err != nil {
@@ -56,15 +62,19 @@ func (s *inspectService) Inspect(ctx context.Context, r *pb.InspectRequest) (*pb
 			return nil, err
 		}
 	}
+
 	in := &inspectCall{leader: l, callCtx: ctx}
-	// Call CertificateExpiry here and not in the owner goroutine, because it may read a file.
+	// Call CertificateExpiry here and not on the event loop, because it may read a file.
 	if expires := s.c.config.CertificateExpiry; expires != nil {
 		in.certificateExpiresAt = expires()
 	}
-	response, err := callLoop(withAllowStale(ctx, true), l, func() (*pb.InspectResponse, error) { return in.buildResponse(r), nil })
+	response, err := callLoop(withAllowStale(ctx, true), l, func() (*pb.InspectResponse, error) {
+		return in.buildResponse(r), nil
+	})
 	if err != nil {
 		return nil, err
 	}
+
 	for _, finish := range in.afterLoopSteps {
 		finish()
 	}
@@ -81,6 +91,7 @@ func (in *inspectCall) buildResponse(r *pb.InspectRequest) *pb.InspectResponse {
 			in.workers = append(in.workers, in.buildWorkerView(v))
 		}
 	}
+
 	response := &pb.InspectResponse{Overview: in.buildOverview()}
 	for _, name := range r.GetJobs() {
 		response.Jobs = append(response.Jobs, in.buildJobDetail(name))
@@ -99,39 +110,46 @@ func (in *inspectCall) buildResponse(r *pb.InspectRequest) *pb.InspectResponse {
 func (in *inspectCall) buildJobDetail(name string) *pb.JobDetail {
 	detail := &pb.JobDetail{}
 	id, err := in.jobIDs.parse(name)
-	v, known := in.ledger.JobView(id, in.now)
-	if err != nil || !known || !in.isCallerAllowed(in.callCtx, v.Job, actionView) {
+	ledgerView, known := in.ledger.JobView(id, in.now)
+	if err != nil || !known || !in.isCallerAllowed(in.callCtx, ledgerView.Job, actionView) {
 		return detail
 	}
-	detail.Changeable = in.isCallerAllowed(in.callCtx, v.Job, actionModify)
-	view, _ := in.prepareViewWithAdvice(id) // can't fail: the job exists
-	work := in.ledger.JobDetail(id, in.now)
+
+	detail.Changeable = in.isCallerAllowed(in.callCtx, ledgerView.Job, actionModify)
+	finishView, _ := in.prepareViewWithAdvice(id) // can't fail: the job exists
+	ledgerDetail := in.ledger.JobDetail(id, in.now)
 	leases := in.ledger.JobLeaseViews(id, maxInspectBatches, in.now)
-	batches := &pb.JobDetail{Running: wire.RunningBatchesToProto(v.Plan, leases), Waiting: wire.FormatWaitReasons(in.ledger.WaitReasons(id))}
-	ref := newSpecRef(v.Job)
-	files := wire.FileListWithoutLayout(v.Plan)
+	batches := &pb.JobDetail{
+		Running: wire.RunningBatchesToProto(ledgerView.Plan, leases),
+		Waiting: wire.FormatWaitReasons(in.ledger.WaitReasons(id)),
+	}
+	ref := newSpecRef(ledgerView.Job)
+	fileList := wire.FileListWithoutLayout(ledgerView.Plan)
+
 	in.runAfterLoop(func() {
 		spec, err := in.readSpec(in.callCtx, ref)
 		if err != nil {
-			detail.Job = secretFreeJobView(view())
+			detail.Job = secretFreeJobView(finishView())
 			return
 		}
-		if files != nil {
-			in.c.addFileNamesToBatches(in.callCtx, batches.Running, files, leases)
+		if fileList != nil {
+			in.c.addFileNamesToBatches(in.callCtx, batches.Running, fileList, leases)
 		}
+
 		secrets := ref.extractSecrets(spec)
-		job := view()
+		job := finishView()
 		if job.Failure != nil {
 			job.Failure.Call = nil // omitted, because only Python can decode it
 		}
 		detail.Job, _ = mask.Excerpt(secrets, job, maxInspectSectionBytes)
 		detail.Spec, detail.SpecShortened = mask.Excerpt(secrets, spec, maxInspectSectionBytes)
+
 		// The timeline bypasses the masking of secrets, because it is large and contains no user text.
-		detail.Timeline = work.Timeline
-		work.Timeline = nil
+		detail.Timeline = ledgerDetail.Timeline
+		ledgerDetail.Timeline = nil
 		batches, _ = mask.Excerpt(secrets, batches, maxInspectSectionBytes)
 		proto.Merge(detail, batches)
-		proto.Merge(detail, mask.Message(secrets, work))
+		proto.Merge(detail, mask.Message(secrets, ledgerDetail))
 	})
 	return detail
 }
@@ -158,25 +176,26 @@ func (in *inspectCall) buildJobList(filter *pb.ListJobsRequest) *pb.ListJobsResp
 }
 
 // buildJobRow returns a shortened view of a job, for display in a list.
-func (in *inspectCall) buildJobRow(j *pb.Job, ref specRef) *pb.Job {
+func (in *inspectCall) buildJobRow(job *pb.Job, ref specRef) *pb.Job {
 	secrets, err := in.loadSecrets(in.callCtx, ref)
 	if err != nil {
-		return secretFreeJobView(j)
+		return secretFreeJobView(job)
 	}
-	j.Notes = nil
-	if j.Failure != nil {
-		j.Failure = &pb.Failure{Message: j.Failure.Message}
+
+	job.Notes = nil
+	if job.Failure != nil {
+		job.Failure = &pb.Failure{Message: job.Failure.Message}
 	}
-	if s := j.Stats; s != nil {
-		s.Slow = nil
-		s.Skipped = s.Skipped[:min(len(s.Skipped), 1)]
+	if stats := job.Stats; stats != nil {
+		stats.Slow = nil
+		stats.Skipped = stats.Skipped[:min(len(stats.Skipped), 1)]
 	}
-	j, _ = mask.Excerpt(secrets, j, maxInspectRowBytes)
-	return j
+	job, _ = mask.Excerpt(secrets, job, maxInspectRowBytes)
+	return job
 }
 
-// buildWorkerList returns a page of the workers that match. Ready workers follow the other living ones. The dead
-// come last, the latest first.
+// buildWorkerList returns a page of the workers that match the filter. Live workers that are not ready come first, then
+// the ready workers, and finally the dead ones, starting with the most recent death.
 func buildWorkerList(all []*pb.Worker, filter *pb.WorkerFilter) *pb.WorkerList {
 	var ready, dead, others []*pb.Worker
 	for _, w := range wire.MatchingWorkers(all, filter) {
@@ -190,9 +209,10 @@ func buildWorkerList(all []*pb.Worker, filter *pb.WorkerFilter) *pb.WorkerList {
 		}
 	}
 	slices.SortStableFunc(dead, func(a, b *pb.Worker) int { return b.Died.AsTime().Compare(a.Died.AsTime()) })
+
 	list := &pb.WorkerList{Matching: uint32(len(others) + len(ready) + len(dead))}
-	rest := slices.Concat(others, ready, dead)[min(filter.GetSkip(), list.Matching):]
-	for _, w := range rest[:min(len(rest), maxInspectRows)] {
+	remaining := slices.Concat(others, ready, dead)[min(filter.GetSkip(), list.Matching):]
+	for _, w := range remaining[:min(len(remaining), maxInspectRows)] {
 		w.Processors = nil
 		w.DataRoots = nil
 		row, _ := mask.Excerpt(nil, w, maxInspectRowBytes)

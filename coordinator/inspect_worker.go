@@ -11,24 +11,30 @@ import (
 	"github.com/millrace/millrace/internal/contract/mask"
 )
 
-// buildWorkerDetail returns the details of a worker, with only the jobs that the caller may read. The result is empty if
-// the worker is not among the given ones.
+// This file builds the details of one worker for Inspect. A worker runs the batches of many users, so each job is
+// included only if the caller may view it, and its texts are masked with that job's secrets. Loading secrets may read
+// the store, so the methods here return incomplete messages on the event loop, and fill them in through runAfterLoop.
+
+// buildWorkerDetail returns the details of a worker, with only the jobs that the caller may read. The result is empty
+// if the worker is not among the given ones.
 func (in *inspectCall) buildWorkerDetail(name string, all []placement.WorkerView) *pb.WorkerDetail {
 	id := model.WorkerID(name)
 	i := slices.IndexFunc(all, func(v placement.WorkerView) bool { return v.Worker.ID == id })
 	if i < 0 {
 		return &pb.WorkerDetail{}
 	}
+
 	detail := &pb.WorkerDetail{}
 	worker := in.buildWorkerView(all[i])
 	in.runAfterLoop(func() {
 		worker.Processors = nil
 		detail.Worker, _ = mask.Excerpt(nil, worker, maxInspectSectionBytes)
 	})
+
 	in.addWorkerBatches(detail, in.ledger.WorkerLeaseViews(id, in.mayViewJob, maxInspectRows, in.now))
-	for _, f := range in.ledger.RecentWorkerFailures(id) {
-		if in.mayViewJob(f.Job) {
-			detail.Failures = append(detail.Failures, in.buildWorkerFailure(f))
+	for _, attempt := range in.ledger.RecentWorkerFailures(id) {
+		if in.mayViewJob(attempt.Job) {
+			detail.Failures = append(detail.Failures, in.buildWorkerFailure(attempt))
 		}
 	}
 	for _, job := range in.ledger.JobsExcludingHost(all[i].Host) {
@@ -50,23 +56,25 @@ func (in *inspectCall) addWorkerBatches(detail *pb.WorkerDetail, leases []placem
 	var steps []func(namesCtx context.Context)
 	for _, lease := range leases {
 		j := in.ledger.State().Job(lease.Range.Job)
-		one := []placement.LeaseView{lease}
-		running := wire.RunningBatchesToProto(j.Plan, one)
-		files := wire.FileListWithoutLayout(j.Plan)
+		onlyLease := []placement.LeaseView{lease}
+		running := wire.RunningBatchesToProto(j.Plan, onlyLease)
+		fileList := wire.FileListWithoutLayout(j.Plan)
 		ref := newSpecRef(j)
-		job := in.jobIDs.format(j.ID)
+		jobName := in.jobIDs.format(j.ID)
+
 		steps = append(steps, func(namesCtx context.Context) {
 			secrets, err := in.loadSecrets(in.callCtx, ref)
 			if err != nil {
 				return
 			}
-			if files != nil {
-				in.c.addFileNamesToBatches(namesCtx, running, files, one)
+			if fileList != nil {
+				in.c.addFileNamesToBatches(namesCtx, running, fileList, onlyLease)
 			}
 			batch, _ := mask.Excerpt(secrets, running[0], maxInspectRowBytes)
-			detail.Batches = append(detail.Batches, &pb.WorkerBatch{Job: job, Batch: batch})
+			detail.Batches = append(detail.Batches, &pb.WorkerBatch{Job: jobName, Batch: batch})
 		})
 	}
+
 	in.runAfterLoop(func() {
 		// All leases share one time limit for reading the names of their files.
 		namesCtx, cancel := context.WithTimeout(in.callCtx, metadataReadTimeout)
@@ -77,14 +85,18 @@ func (in *inspectCall) addWorkerBatches(detail *pb.WorkerDetail, leases []placem
 	})
 }
 
-// buildWorkerFailure converts a failure. Its message stays empty if the job's secrets can't be read.
-func (in *inspectCall) buildWorkerFailure(f placement.FailedAttempt) *pb.WorkerFailure {
-	state := in.ledger.State()
-	failure := &pb.WorkerFailure{Time: wire.TimeToProto(f.FailedAt.Add(state.ClockSkew)), Job: in.jobIDs.format(f.Job), Class: f.Class}
-	ref := newSpecRef(state.Job(f.Job))
+// buildWorkerFailure converts a failed attempt for display. Its message stays empty if the job's secrets can't be read.
+func (in *inspectCall) buildWorkerFailure(attempt placement.FailedAttempt) *pb.WorkerFailure {
+	ledgerState := in.ledger.State()
+	failure := &pb.WorkerFailure{
+		Time:  wire.TimeToProto(attempt.FailedAt.Add(ledgerState.ClockSkew)),
+		Job:   in.jobIDs.format(attempt.Job),
+		Class: attempt.Class,
+	}
+	ref := newSpecRef(ledgerState.Job(attempt.Job))
 	in.runAfterLoop(func() {
 		if secrets, err := in.loadSecrets(in.callCtx, ref); err == nil {
-			failure.Message, _ = secrets.Start(f.Message, maxAttentionTextBytes)
+			failure.Message, _ = secrets.Start(attempt.Message, maxAttentionTextBytes)
 		}
 	})
 	return failure

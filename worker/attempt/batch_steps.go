@@ -21,14 +21,14 @@ func (b *batchRun) runSteps(ctx context.Context, links []chain.Link, in processo
 	ctx = b.addProgressEstimator(ctx, in)
 	a := &b.stepAttempt
 	if _, readSpan := telemetry.StartChildSpan(ctx, "read"); readSpan.IsRecording() {
-		var last atomic.Pointer[time.Time]
-		last.Store(new(time.Now()))
-		count := a.Read
+		var lastReadAt atomic.Pointer[time.Time]
+		lastReadAt.Store(new(time.Now()))
+		countRead := a.Read
 		a.Read = func(records, bytes int64) {
-			count(records, bytes)
-			last.Store(new(time.Now()))
+			countRead(records, bytes)
+			lastReadAt.Store(new(time.Now()))
 		}
-		defer func() { readSpan.End(trace.WithTimestamp(*last.Load())) }()
+		defer func() { readSpan.End(trace.WithTimestamp(*lastReadAt.Load())) }()
 	}
 	ctx, span := telemetry.StartChildSpan(ctx, "process")
 	defer span.End()

@@ -223,12 +223,12 @@ func (c *callBatchRun) finalizeStopAndCounts(report processor.CallReport, in pro
 // dropUnreadableFrom drops the unreadable records at or after a mark. The parameter later lists the batch's splits that
 // follow the split with the mark.
 func (c *callBatchRun) dropUnreadableFrom(mark processor.Mark, laterSplits []*workpb.Split) {
-	files := map[string]bool{}
+	laterFiles := map[string]bool{}
 	for _, s := range laterSplits {
-		files[s.GetSource().Place()] = true
+		laterFiles[s.GetSource().Place()] = true
 	}
 	c.unreadableRecords = slices.DeleteFunc(c.unreadableRecords, func(bad *processor.BadRecord) bool {
-		return bad.Offset >= 0 && (files[bad.File] || bad.File == mark.File && bad.Offset >= mark.Offset)
+		return bad.Offset >= 0 && (laterFiles[bad.File] || bad.File == mark.File && bad.Offset >= mark.Offset)
 	})
 }
 

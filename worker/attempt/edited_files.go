@@ -19,32 +19,32 @@ func (r *Runner) adaptLeaseToEditedFiles(ctx context.Context, lease *workpb.Leas
 	lease = proto.CloneOf(lease)
 	_, plan := protocol.Scanned(job)
 	var fragments []*workpb.Fragment
-	for _, s := range lease.GetSplits() {
-		fragments = append(fragments, cmp.Or(s.GetSource(), &workpb.Fragment{}))
+	for _, split := range lease.GetSplits() {
+		fragments = append(fragments, cmp.Or(split.GetSource(), &workpb.Fragment{}))
 	}
 	return lease, source.Options{Threads: 1}.ForEach(ctx, fragments, func(i int) error {
-		s := lease.GetSplits()[i]
-		f := fragments[i]
-		current, err := source.Current(ctx, f, r.DataRoots)
-		whole := f.GetUnit() == workpb.Unit_UNIT_BYTES && s.GetFrom() == 0 && s.GetTo() == max(f.GetSizeBytes(), 1)
-		counted := f.GetNumbered() && !f.GetWhole()
+		split := lease.GetSplits()[i]
+		fragment := fragments[i]
+		current, err := source.Current(ctx, fragment, r.DataRoots)
+		coversWholeFile := fragment.GetUnit() == workpb.Unit_UNIT_BYTES && split.GetFrom() == 0 && split.GetTo() == max(fragment.GetSizeBytes(), 1)
+		isCutByRecordCount := fragment.GetNumbered() && !fragment.GetWhole()
 		switch {
-		case err != nil, f.GetSection() != nil, proto.Equal(current, f):
+		case err != nil, fragment.GetSection() != nil, proto.Equal(current, fragment):
 			return nil
-		case counted, plan.GetFormat() == pb.Format_FORMAT_FILES:
+		case isCutByRecordCount, plan.GetFormat() == pb.Format_FORMAT_FILES:
 		// These leases report no positions within the file, so the split can simply take the file's new size.
-		case whole && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && job.GetStage().GetCalls() == nil,
-			whole && isForFailedFileInvocation(lease, job):
-			f.Extent = max(current.GetSizeBytes(), 1)
-			s.To = max(current.GetSizeBytes(), 1)
+		case coversWholeFile && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && job.GetStage().GetCalls() == nil,
+			coversWholeFile && isForFailedFileInvocation(lease, job):
+			fragment.Extent = max(current.GetSizeBytes(), 1)
+			split.To = max(current.GetSizeBytes(), 1)
 		default:
 			return nil
 		}
-		f.SizeBytes = current.GetSizeBytes()
-		f.ModifiedUnixNanos = current.GetModifiedUnixNanos()
-		f.Version = current.GetVersion()
-		if counted {
-			return r.newSourceReader(job, nil).CheckCount(ctx, f)
+		fragment.SizeBytes = current.GetSizeBytes()
+		fragment.ModifiedUnixNanos = current.GetModifiedUnixNanos()
+		fragment.Version = current.GetVersion()
+		if isCutByRecordCount {
+			return r.newSourceReader(job, nil).CheckCount(ctx, fragment)
 		}
 		return nil
 	})

@@ -16,19 +16,19 @@ import (
 
 // addInputNameToFailure adds the name of the attempt's input to a failure's message. It does nothing if the message already
 // names the input, or if the failure is unrelated to the input.
-func addInputNameToFailure(f *pb.Failure, err error, lease *workpb.Lease) *pb.Failure {
+func addInputNameToFailure(failure *pb.Failure, err error, lease *workpb.Lease) *pb.Failure {
 	inputName := formatInputName(lease.GetSplits(), (*workpb.Fragment).Place)
 	cause, known := errors.AsType[*processor.Failure](err)
-	if f == nil || inputName == "" || len(f.GetBadRecords()) > 0 && f.GetBadRecords()[0].GetFile() != "" || temp.IsFull(err) || known && cause.InTable {
-		return f
+	if failure == nil || inputName == "" || len(failure.GetBadRecords()) > 0 && failure.GetBadRecords()[0].GetFile() != "" || temp.IsFull(err) || known && cause.InTable {
+		return failure
 	}
 	for _, split := range lease.GetSplits() {
-		if path := split.GetSource().Place(); path != "" && strings.Contains(f.GetMessage(), path) {
-			return f
+		if path := split.GetSource().Place(); path != "" && strings.Contains(failure.GetMessage(), path) {
+			return failure
 		}
 	}
-	protocol.SetInput(f, inputName)
-	return f
+	protocol.SetInput(failure, inputName)
+	return failure
 }
 
 // formatInputName names the input of a batch.
@@ -44,29 +44,29 @@ func formatInputName(splits []*workpb.Split, name func(*workpb.Fragment) string)
 
 // formatSplitName describes a split by its file's name. If the split is only a part of the file, it adds the split's
 // range.
-func formatSplitName(s *workpb.Split, file string) string {
-	if p := s.GetSource().GetPartition(); p != nil {
-		return fmt.Sprintf("%s, offsets %d to %d", file, p.From+s.GetFrom(), p.From+s.GetTo())
+func formatSplitName(split *workpb.Split, file string) string {
+	if p := split.GetSource().GetPartition(); p != nil {
+		return fmt.Sprintf("%s, offsets %d to %d", file, p.From+split.GetFrom(), p.From+split.GetTo())
 	}
-	source := s.GetSource()
+	fragment := split.GetSource()
 	unit := "bytes"
 	switch {
-	case source.GetUnit() == workpb.Unit_UNIT_ROWS:
+	case fragment.GetUnit() == workpb.Unit_UNIT_ROWS:
 		unit = "rows"
-	case source.GetUnit() == workpb.Unit_UNIT_RECORDS || source.GetNumbered():
+	case fragment.GetUnit() == workpb.Unit_UNIT_RECORDS || fragment.GetNumbered():
 		unit = "records"
 	}
-	span := fmt.Sprintf("%s %d to %d", unit, s.GetFrom(), s.GetTo())
-	if source.GetSection().GetSkipped() > 0 {
+	span := fmt.Sprintf("%s %d to %d", unit, split.GetFrom(), split.GetTo())
+	if fragment.GetSection().GetSkipped() > 0 {
 		span += " of its new part"
 	}
 	switch {
-	case source.GetPath() == "":
+	case fragment.GetPath() == "":
 		return span
-	case s.GetFrom() == 0 && s.GetTo() >= source.GetExtent():
+	case split.GetFrom() == 0 && split.GetTo() >= fragment.GetExtent():
 		return file
 	// Omit the offsets, because they may count decompressed bytes.
-	case source.GetWhole() && unit == "bytes":
+	case fragment.GetWhole() && unit == "bytes":
 		return "a part of " + file
 	}
 	return file + ", " + span

@@ -2,7 +2,6 @@ package attempt
 
 import (
 	"cmp"
-	"fmt"
 	"maps"
 	"slices"
 	"sync"
@@ -16,7 +15,6 @@ import (
 	"github.com/millrace/millrace/internal/base/linkwait"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -129,11 +127,11 @@ func (p *ProgressTracker) setInputName(name string) {
 
 func (p *ProgressTracker) setStreamStatus(status *pb.StreamStatus) {
 	p.mu.Lock()
-	grows := status.GetWantedSlots() > max(p.lastStreamStatus.GetWantedSlots(), 1)
+	wantsMoreSlots := status.GetWantedSlots() > max(p.lastStreamStatus.GetWantedSlots(), 1)
 	p.lastStreamStatus = status
 	p.streamStatusAt = time.Now()
 	p.mu.Unlock()
-	if grows && p.OnUrgentProgress != nil {
+	if wantsMoreSlots && p.OnUrgentProgress != nil {
 		p.OnUrgentProgress()
 	}
 }
@@ -169,80 +167,6 @@ func (p *ProgressTracker) addToCustomCounter(name string, delta int64) {
 		p.customCounters = map[string]int64{}
 	}
 	protocol.AddCounter(p.customCounters, name, delta)
-}
-
-// recordFirstFailedCall saves the failed call and the stack trace of the batch's first bad record. Call it before skip
-// counts the record.
-func (p *ProgressTracker) recordFirstFailedCall(bad *processor.BadRecord) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.badRecordCount == 0 {
-		p.firstFailedCall = bad.Call
-		p.firstFailureTrace = bad.Trace
-	}
-}
-
-// countBadRecord counts a bad record, and returns a failure if the lease's limit is exceeded. Unless atOnce is set, it
-// delays this failure until it has collected protocol.MaxBadRecords records, so that the user sees several at a
-// time.
-func (p *ProgressTracker) countBadRecord(bad *pb.BadRecord, lease *workpb.Lease, failImmediately bool) error {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.badRecordCount++
-	if len(p.badRecordSamples) < protocol.MaxBadRecords {
-		p.badRecordSamples = append(p.badRecordSamples, bad)
-	}
-	if bad.GetFailedInvocation() && lease.GetExemptsFailedInvocations() {
-		p.exemptBadRecordCount++
-	} else if limit := lease.GetDeadLetterBudget(); uint64(p.badRecordCount) > limit && (failImmediately || p.badRecordCount >= protocol.MaxBadRecords) {
-		return p.badRecordLimitError(limit)
-	}
-	return nil
-}
-
-// checkBadRecordLimit returns a failure if more than limit records were skipped.
-func (p *ProgressTracker) checkBadRecordLimit(limit uint64) error {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if uint64(p.badRecordCount-p.exemptBadRecordCount) > limit {
-		return p.badRecordLimitError(limit)
-	}
-	return nil
-}
-
-func (p *ProgressTracker) badRecordLimitError(limit uint64) error {
-	place := format.Where(p.badRecordSamples[0].GetFile(), p.badRecordSamples[0].GetOffset())
-	reason := p.badRecordSamples[0].GetReason()
-	f := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.BadRecord.New("place", place, "reason", reason))
-	if limit > 0 || p.jobAllowsBadRecords {
-		records := fmt.Sprint(p.badRecordCount, " are")
-		allowed := fmt.Sprint("only ", limit, " more")
-		if p.badRecordCount == 1 {
-			records = "1 is"
-		}
-		if limit == 0 {
-			allowed = "no more"
-		}
-		cause := note.TooManyBad.New("records", records, "allowed", allowed)
-		f = processor.Fatal("a bad record%s: %s; %s", place, reason, cause.GetText())
-		f.Detail.Notes = []*pb.Note{cause}
-	} else if note.BlamesMemory(reason) {
-		f = processor.Fatal("a record failed%s: %s", place, reason)
-	}
-	f.Detail.BadRecords = p.badRecordSamples
-	f.Detail.Call = p.firstFailedCall
-	f.Detail.Detail = p.firstFailureTrace
-	return f
-}
-
-// skippedRecordsSummary describes the skipped records; nil if there are none.
-func (p *ProgressTracker) skippedRecordsSummary() *pb.Failure {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.badRecordCount == 0 {
-		return nil
-	}
-	return &pb.Failure{Message: fmt.Sprintf("%d bad records were skipped", p.badRecordCount), ExitStatus: -1, BadRecords: p.badRecordSamples}
 }
 
 // fillCounters adds the counts of the input and the job's custom counters to c, which may be nil.

@@ -20,8 +20,8 @@ type shuffleOutputsContextKey struct{}
 // on this worker's disk.
 func (r *Runner) withShuffleServers(ctx context.Context, lease *workpb.Lease) context.Context {
 	if r.ShuffleServer != nil {
-		if localOutputs := r.ShuffleServer.NewAttemptStore(lease); localOutputs != nil {
-			return context.WithValue(ctx, shuffleOutputsContextKey{}, localOutputs)
+		if attemptStore := r.ShuffleServer.NewAttemptStore(lease); attemptStore != nil {
+			return context.WithValue(ctx, shuffleOutputsContextKey{}, attemptStore)
 		}
 	}
 	return ctx
@@ -29,8 +29,8 @@ func (r *Runner) withShuffleServers(ctx context.Context, lease *workpb.Lease) co
 
 // outputStore returns the store for an attempt's inputs and its output.
 func (r *Runner) outputStore(ctx context.Context) store.Store {
-	if localOutputs, ok := ctx.Value(shuffleOutputsContextKey{}).(*shuffle.AttemptStore); ok {
-		return localOutputs
+	if attemptStore, ok := ctx.Value(shuffleOutputsContextKey{}).(*shuffle.AttemptStore); ok {
+		return attemptStore
 	}
 	return r.Store
 }
@@ -39,24 +39,24 @@ func (r *Runner) outputStore(ctx context.Context) store.Store {
 // waited longest. If the attempt couldn't reach the workers that hold its inputs, it records those workers. It
 // returns the attempt's error. The parameter damage may be nil.
 func recordShuffleStatus(ctx context.Context, outcome *workpb.Outcome, damage *store.Damage, err error) error {
-	localOutputs, ok := ctx.Value(shuffleOutputsContextKey{}).(*shuffle.AttemptStore)
+	attemptStore, ok := ctx.Value(shuffleOutputsContextKey{}).(*shuffle.AttemptStore)
 	if !ok {
 		return err
 	}
 	if wait := outcome.LinkWait; wait.GetLink() == workpb.Link_LINK_WORKER {
-		slowest, share := localOutputs.SlowestPeer()
+		slowest, share := attemptStore.SlowestPeer()
 		wait.ShuffleServer = slowest
 		wait.ShuffleServerTime = durationpb.New(time.Duration(share * float64(wait.Time.AsDuration())))
 	}
 	if damage != nil {
-		localOutputs.RecordDamagedInput(damage.Object)
+		attemptStore.RecordDamagedInput(damage.Object)
 	}
-	if unreachable := localOutputs.UnreachableWorkers(ctx); unreachable != nil && ctx.Err() == nil {
+	if unreachable := attemptStore.UnreachableWorkers(ctx); unreachable != nil && ctx.Err() == nil {
 		outcome.UnreachableShuffleServers = unreachable
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETURNED, "its input can't be fetched from worker %s", unreachable[0])
 	}
 	if err == nil {
-		localOutputs.AnnotateOutcome(outcome)
+		attemptStore.AnnotateOutcome(outcome)
 	}
 	return err
 }

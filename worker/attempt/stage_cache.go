@@ -54,33 +54,33 @@ func (s *cachedStage) canCloseEarly() bool { return s.activeAttemptCount == 0 &&
 // the method also closes the job's other idle stages. A graph may have many stages, and each of them may keep
 // tables and indexes in memory.
 func (r *Runner) acquireStage(lease *workpb.Lease, job *workpb.JobContext) (*cachedStage, error) {
-	number := lease.GetRange().GetStage()
-	found, err := r.acquireCachedStage(job, lease.GetKind(), number)
+	stageNumber := lease.GetRange().GetStage()
+	stage, err := r.acquireCachedStage(job, lease.GetKind(), stageNumber)
 	if err == nil && len(job.GetStage().GetReads()) > 0 {
 		r.stageCache.endMatching(func(key stageKey, s *cachedStage) bool {
-			return key.job == job.GetJob() && s.stageNumber != number && s.canCloseEarly()
+			return key.job == job.GetJob() && s.stageNumber != stageNumber && s.canCloseEarly()
 		})
 	}
-	return found, err
+	return stage, err
 }
 
-func (r *Runner) acquireCachedStage(job *workpb.JobContext, kind pb.LeaseKind, number uint32) (*cachedStage, error) {
-	s := &r.stageCache
+func (r *Runner) acquireCachedStage(job *workpb.JobContext, kind pb.LeaseKind, stageNumber uint32) (*cachedStage, error) {
+	cache := &r.stageCache
 	key := stageKey{job.GetJob(), job.GetDigest(), kind == pb.LeaseKind_LEASE_KIND_MERGE}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.openStages[key] == nil {
+	cache.mu.Lock()
+	defer cache.mu.Unlock()
+	if cache.openStages[key] == nil {
 		links, err := r.buildStepChain(job, key.isMerge)
 		if err != nil {
 			return nil, err
 		}
-		s.openStages[key] = &cachedStage{stepChain: links, sourceReader: r.newSourceReader(job, nil), keepsProcessesWarm: !key.isMerge && needs.Of(job.GetStage()).Warm > 0}
+		cache.openStages[key] = &cachedStage{stepChain: links, sourceReader: r.newSourceReader(job, nil), keepsProcessesWarm: !key.isMerge && needs.Of(job.GetStage()).Warm > 0}
 	}
-	found := s.openStages[key]
-	found.stageNumber = number
-	found.activeAttemptCount++
-	found.closeWhenIdle = endsLoopRound(job.GetStage())
-	return found, nil
+	stage := cache.openStages[key]
+	stage.stageNumber = stageNumber
+	stage.activeAttemptCount++
+	stage.closeWhenIdle = endsLoopRound(job.GetStage())
+	return stage, nil
 }
 
 // endsLoopRound reports whether a stage ends a round of a loop. The steps of such a stage contain the round's number,
@@ -100,8 +100,8 @@ func (s *stageCache) release(used *cachedStage) {
 }
 
 // EndStage closes the steps of a stage that is done, which ends their processes.
-func (r *Runner) EndStage(job uint64, number uint32) {
-	r.stageCache.endMatching(func(key stageKey, s *cachedStage) bool { return key.job == job && s.stageNumber == number })
+func (r *Runner) EndStage(job uint64, stageNumber uint32) {
+	r.stageCache.endMatching(func(key stageKey, s *cachedStage) bool { return key.job == job && s.stageNumber == stageNumber })
 }
 
 // endMatching closes the stages that match. A stage that is in use closes when its last attempt returns.
@@ -116,12 +116,12 @@ func (s *stageCache) endMatching(match func(stageKey, *cachedStage) bool) {
 }
 
 // buildStepChain makes the steps of a stage, or the step that merges its outputs.
-func (r *Runner) buildStepChain(job *workpb.JobContext, merge bool) ([]chain.Link, error) {
+func (r *Runner) buildStepChain(job *workpb.JobContext, isMerge bool) ([]chain.Link, error) {
 	stage := job.GetStage()
 	steps := stage.GetSteps()
-	if merge && stage.GetCombine() == nil {
+	if isMerge && stage.GetCombine() == nil {
 		return nil, processor.Fatal("stage %s has nothing to merge its outputs with", stage.GetName())
-	} else if merge {
+	} else if isMerge {
 		steps = []*workpb.Step{stage.GetCombine()}
 	}
 	links, err := chain.New(steps, func(step *workpb.Step) (processor.Step, error) { return r.NewStep(job, step) })

@@ -102,17 +102,17 @@ func (s timeLimitedStep) Run(ctx context.Context, a *processor.Attempt, in proce
 
 // withPerStepCallRules returns a copy of links in which each program and function has its own timeout and retries. Without
 // this, all steps would use the attempt's settings, which come from the first step that makes calls.
-func (c *callBatchRun) withPerStepCallRules(links []chain.Link, all jobspec.StepLimits) []chain.Link {
+func (c *callBatchRun) withPerStepCallRules(links []chain.Link, allLimits jobspec.StepLimits) []chain.Link {
 	stage := c.job.GetStage()
-	first := all.OfCalls(stage)
+	attemptLimits := allLimits.OfCalls(stage)
 	links = slices.Clone(links)
 	for i, step := range stage.GetSteps() {
-		stepLimits := all.OfStep(step)
-		if step.GetJobStage() == 0 || stepLimits == first {
+		stepLimits := allLimits.OfStep(step)
+		if step.GetJobStage() == 0 || stepLimits == attemptLimits {
 			continue
 		}
 		retries := c.stepAttempt.Calls.Rules().Retries
-		if isInvocation := step.GetCommand() != nil; !jobspec.SameRetries(stepLimits, first) || isInvocation != protocol.CallsProgram(stage) {
+		if isInvocation := step.GetCommand() != nil; !jobspec.SameRetries(stepLimits, attemptLimits) || isInvocation != protocol.CallsProgram(stage) {
 			retries = int(jobspec.CallRetries(stepLimits.Retries, isInvocation))
 		}
 		links[i].Step = attemptOverrideStep{

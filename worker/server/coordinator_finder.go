@@ -132,9 +132,9 @@ func (c *coordinatorFinder) dialAddresses(addresses ...string) (agent.Conn, erro
 	for _, address := range addresses {
 		state.Addresses = append(state.Addresses, resolver.Address{Addr: address})
 	}
-	r := manual.NewBuilderWithScheme("millrace")
-	r.InitialState(state)
-	return c.activityTracker.NewClient(r.Scheme()+":///coordinators", c.creds, append(slices.Clone(c.dialOptions), grpc.WithResolvers(r))...)
+	builder := manual.NewBuilderWithScheme("millrace")
+	builder.InitialState(state)
+	return c.activityTracker.NewClient(builder.Scheme()+":///coordinators", c.creds, append(slices.Clone(c.dialOptions), grpc.WithResolvers(builder))...)
 }
 
 // recordGossipMember records a gossip update, and reports whether the member is a new leader of the worker's cluster.

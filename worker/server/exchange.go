@@ -25,22 +25,22 @@ func (c Config) ExchangeAddress() string {
 // shuffleNetwork returns the settings for exchanging outputs with other workers. Without TLS or Insecure, the worker
 // exchanges outputs only over loopback, and only with processes of its own user.
 func (s *Server) shuffleNetwork() shuffle.NetworkConfig {
-	n := shuffle.NetworkConfig{ListenAddress: s.config.ExchangeAddress()}
+	config := shuffle.NetworkConfig{ListenAddress: s.config.ExchangeAddress()}
 	switch {
 	case s.certReloader != nil:
-		n = shuffle.TLSNetworkConfig(n.ListenAddress, s.certReloader)
+		config = shuffle.TLSNetworkConfig(config.ListenAddress, s.certReloader)
 	case s.config.Insecure:
-		n.ServerCredentials = insecure.NewCredentials()
-		n.ClientCredentials = insecure.NewCredentials()
-	case !identity.IsLoopbackAddress(n.ListenAddress):
-		n.ListenAddress = ""
+		config.ServerCredentials = insecure.NewCredentials()
+		config.ClientCredentials = insecure.NewCredentials()
+	case !identity.IsLoopbackAddress(config.ListenAddress):
+		config.ListenAddress = ""
 		fallthrough
 	default:
-		n.ServerCredentials = identity.SameUserCredentials()
-		n.ClientCredentials = identity.SameUserCredentials()
+		config.ServerCredentials = identity.SameUserCredentials()
+		config.ClientCredentials = identity.SameUserCredentials()
 	}
 	if advertised, err := netip.ParseAddrPort(s.GossipAddr()); err == nil {
-		n.AdvertiseIP = advertised.Addr()
+		config.AdvertiseIP = advertised.Addr()
 	}
-	return n
+	return config
 }

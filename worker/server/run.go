@@ -116,11 +116,11 @@ func (s *Server) runMaintenanceLoop(ctx context.Context) {
 // withoutCanceled removes context.Canceled from an error, including an error from errors.Join.
 func withoutCanceled(err error) error {
 	if joined, ok := err.(interface{ Unwrap() []error }); ok {
-		var left []error
+		var remaining []error
 		for _, e := range joined.Unwrap() {
-			left = append(left, withoutCanceled(e))
+			remaining = append(remaining, withoutCanceled(e))
 		}
-		return errors.Join(left...)
+		return errors.Join(remaining...)
 	}
 	if errors.Is(err, context.Canceled) {
 		return nil

@@ -61,14 +61,14 @@ func New(ctx context.Context, config Config) (*Server, error) {
 
 // openRootsAndCredentials opens the data roots and certificates, and parses the network rules.
 func (s *Server) openRootsAndCredentials() error {
-	var rootsErr, networkErr, ownErr, tlsErr error
+	var rootsErr, networkErr, certStoreErr, tlsErr error
 	s.dataRoots, rootsErr = roots.Open(s.config.DataRoots)
 	s.networkRules, networkErr = network.Parse(s.config.AllowConnect)
 	if s.config.CertFolder != "" {
-		s.ownCertificate, ownErr = identity.OpenCertStore(s.config.CertFolder, nil)
+		s.ownCertificate, certStoreErr = identity.OpenCertStore(s.config.CertFolder, nil)
 	}
 	if s.config.Keys != nil {
-		s.ownCertificate, s.certReloader, ownErr = identity.NewInMemoryCertStore(s.config.Keys, s.config.OnKeysRenewed)
+		s.ownCertificate, s.certReloader, certStoreErr = identity.NewInMemoryCertStore(s.config.Keys, s.config.OnKeysRenewed)
 	} else if s.config.TLS.Set() {
 		s.certReloader, tlsErr = identity.OpenReloader(s.config.TLS)
 	}
@@ -81,7 +81,7 @@ func (s *Server) openRootsAndCredentials() error {
 			s.config.Logger.Warn("a private file of the worker is in a data folder, where every job can read it: move it", "file", path)
 		}
 	}
-	return errors.Join(rootsErr, networkErr, ownErr, tlsErr)
+	return errors.Join(rootsErr, networkErr, certStoreErr, tlsErr)
 }
 
 // secretFiles returns the worker's private files.
@@ -127,7 +127,7 @@ func (s *Server) initAgent() error {
 		credentials = identity.SameUserCredentials()
 	}
 	s.coordinatorFinder = newCoordinatorFinder(credentials, s.tokenCoordinatorAddresses, c.Logger)
-	var cluster agent.AttachPolicy // nil with a tunnel, whose other end chooses the coordinator
+	var attachPolicy agent.AttachPolicy // nil with a tunnel, whose other end chooses the coordinator
 	if c.Tunneled {
 		s.coordinatorFinder.useTunnel(c.DialTunnel)
 	} else {
@@ -135,25 +135,25 @@ func (s *Server) initAgent() error {
 		s.coordinatorFinder.hasJoinedGossip = s.gossip.HasJoined
 		s.coordinatorFinder.home = c.Home
 		s.coordinatorFinder.onHomeChanged = c.OnHomeChanged
-		cluster = s.coordinatorFinder
+		attachPolicy = s.coordinatorFinder
 	}
 	gpus, err := gpu.Find(c.GPUDevices)
 	if err != nil {
 		return err
 	}
-	var programs *box.Config
+	var sandbox *box.Config
 	if !c.Unconfined {
-		programs = new(c.Programs)
-		programs.Secrets = s.secretFiles()
+		sandbox = new(c.Programs)
+		sandbox.Secrets = s.secretFiles()
 	}
 	s.agent, err = agent.New(agent.Config{
 		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes,
 		Labels: c.Labels, Host: c.Host, Zone: c.Zone, Version: c.versionAndBuild(), Incarnation: s.incarnation, NetworkRules: s.networkRules,
-		AttachPolicy:     cluster,
+		AttachPolicy:     attachPolicy,
 		DataRoots:        s.dataRoots,
 		AllowCommands:    command.Allowed(c.AllowCommands).WithShells(),
 		Owner:            c.Owner,
-		Sandbox:          programs,
+		Sandbox:          sandbox,
 		Functions:        c.Functions,
 		NoSQL:            c.NoSQL,
 		DrainGracePeriod: c.DrainWithin,

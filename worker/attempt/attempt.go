@@ -27,6 +27,15 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
+// An attempt is one try at a lease. Run takes every attempt through the same steps:
+//
+//  1. prepareLease loads the parts of the lease that were too large to send.
+//  2. runLease checks the lease, and calls the function for its kind, such as runProcessLease for an ordinary batch.
+//  3. Run looks for failed reads and damaged data. Either may have reached a step as a different error, or as none at
+//     all, so they are recorded through the context and override the error that the step returned.
+//  4. completeFailedOutcome or completeSuccessfulOutcome finishes the outcome. Its class tells the coordinator's
+//     ledger whether to accept the batch, retry it or fail the job.
+
 // These errors are the causes with which an attempt's context is cancelled. The cause can also be a
 // *processor.Failure, which then becomes the attempt's outcome.
 var (
@@ -38,90 +47,86 @@ var (
 	ErrTimeout = errors.New("the batch ran too long")
 )
 
-// Run runs one attempt, and records its progress in the parameter live. A panic becomes a failure.
+// Run runs one attempt and returns its outcome. It updates progress while the attempt runs. A panic becomes a failure.
 func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, progress *ProgressTracker) *workpb.Outcome {
 	startedAt := time.Now()
-	generation := r.TempFolder.Generation()
+	tempGeneration := r.TempFolder.Generation()
 	outcome := &workpb.Outcome{
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,
 	}
-	ctx = linkwait.With(ctx, &progress.linkWaitMeter)
+
+	// The engine reports network waits, damaged data and failed reads through the context.
 	var damage atomic.Pointer[store.Damage]
-	ctx = store.WatchDamage(remote.WithLease(ctx, r.LeaseProof(lease)), &damage)
 	var readFailure atomic.Pointer[processor.Failure]
+	ctx = linkwait.With(ctx, &progress.linkWaitMeter)
+	ctx = remote.WithLease(ctx, r.LeaseProof(lease))
+	ctx = store.WatchDamage(ctx, &damage)
 	ctx = source.WatchReads(ctx, &readFailure)
-	lease, job, err := r.loadOffloadedFields(ctx, lease, job)
+
+	// Even a lease that can't be prepared needs the context and the uploads, in order to report its failure.
+	lease, job, err := r.prepareLease(ctx, lease, job)
 	progress.jobAllowsBadRecords = !jobspec.MaxBadOf(job.GetSpec()).None()
-	// A bookmark must not record a file's old content for an invocation over the new one.
-	if err == nil && r.AcceptsEditedFiles && !protocol.LeavesChangedItems(job.GetPlan().GetBookmark()) {
-		lease, err = r.adaptLeaseToEditedFiles(ctx, lease, job)
-	}
 	if isQueryStage(job.GetStage()) {
 		ctx = remote.WithoutSpool(ctx)
 	}
 	ctx = r.withShuffleServers(ctx, lease)
 	files := r.Uploads.Of(ctx, job)
 	defer files.Close()
+
 	if err == nil {
-		err = chain.Caught(func() error { return r.runByLeaseKind(ctx, lease, job, files, progress, outcome) })
+		err = chain.Caught(func() error { return r.runLease(ctx, lease, job, files, progress, outcome) })
 	}
-	if err == nil {
-		err = progress.checkBadRecordLimit(lease.GetDeadLetterBudget())
-	}
+
+	// Each of these causes overrides the ones before it.
 	if failed := readFailure.Load(); failed != nil && (err != nil || !toleratesReadFailure(outcome, job)) {
 		err = forbidUncountedRerun(failed, lease, job)
 	}
-	// Damaged data in the store fails the job at once. No retry can help, and neither the worker nor a record is
-	// at fault.
-	if d := damage.Load(); d != nil {
-		err = processor.Fatal("%v; %s", d, store.DamageAdvice)
+	if damaged := damage.Load(); damaged != nil {
+		// No retry can repair data in the store, and neither the worker nor a record is at fault.
+		err = processor.Fatal("%v; %s", damaged, store.DamageAdvice)
 	}
-	outcome.LinkWait = progress.linkWaitProto()
+	outcome.LinkWait = progress.linkWaitProto() // recordShuffleStatus adds to it
 	err = recordShuffleStatus(ctx, outcome, damage.Load(), err)
+
 	outcome.Elapsed = durationpb.New(time.Since(startedAt))
 	if waited := progress.rateWaitNanos.Load(); waited > 0 {
 		outcome.RateWait = durationpb.New(time.Duration(waited))
 	}
+
 	if err != nil {
-		if job.GetStage() != nil {
-			err = sink.ExplainByBookmark(ctx, r.Store, job.GetPlan().GetBookmark(), err)
-		}
-		exchange.Drop(ctx, r.outputStore(ctx), outcome.GetOutput())
-		exchange.Drop(ctx, r.Store, outcome.GetDeadLetters())
-		outcome.Output = nil
-		outcome.DeadLetters = nil
-		outcome.Counters = nil
-		outcome.Plan = nil
-		outcome.SplitPoints = nil
-		outcome.IsLast = false
-		outcome.EarlyStop = nil
-		class, failure := r.classifyError(ctx, r.recoverTempFolder(ctx, err, generation), lease, job)
-		files.Name(failure)
-		outcome.Class, outcome.Failure = class, protocol.ClipFailure(addInputNameToFailure(failure, err, lease))
-		r.freeDiskAfterFailure(ctx, outcome)
+		r.completeFailedOutcome(ctx, lease, job, files, outcome, err, tempGeneration)
 		return outcome
 	}
-	if stop := outcome.GetEarlyStop(); stop.GetFailure() != nil {
-		files.Name(stop.Failure)
-		stop.Failure = protocol.ClipFailure(stop.Failure)
-	}
-	outcome.DiskFull = progress.sawFullDisk.Load()
-	outcome.Counters = progress.fillCounters(outcome.GetCounters())
-	if bad := progress.skippedRecordsSummary(); bad != nil {
-		outcome.Class = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
-		outcome.Failure = bad
-	}
+	completeSuccessfulOutcome(files, progress, outcome)
 	return outcome
 }
 
-func (r *Runner) runByLeaseKind(
+// prepareLease returns the lease and its job in the form in which they run. If it fails, the results are still good
+// enough to describe the failure.
+func (r *Runner) prepareLease(
+	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext,
+) (*workpb.Lease, *workpb.JobContext, error) {
+	lease, job, err := r.loadOffloadedFields(ctx, lease, job)
+	if err != nil {
+		return lease, job, err
+	}
+
+	// A bookmark must not record a file's old content for an invocation that has read the new content.
+	if r.AcceptsEditedFiles && !protocol.LeavesChangedItems(job.GetPlan().GetBookmark()) {
+		lease, err = r.adaptLeaseToEditedFiles(ctx, lease, job)
+	}
+	return lease, job, err
+}
+
+// runLease checks that the lease may run, does the work that its kind calls for, and adds the results to the outcome.
+func (r *Runner) runLease(
 	ctx context.Context,
 	lease *workpb.Lease,
 	job *workpb.JobContext,
 	files *uploads.Files,
 	progress *ProgressTracker,
 	outcome *workpb.Outcome,
-) (err error) {
+) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx) // the attempt was cancelled before it began
 	}
@@ -136,14 +141,19 @@ func (r *Runner) runByLeaseKind(
 			return err
 		}
 	}
+
+	var err error
 	switch lease.GetKind() {
 	case pb.LeaseKind_LEASE_KIND_PLAN:
 		outcome.Plan, err = r.runPlanLease(ctx, lease, job, files)
 	case pb.LeaseKind_LEASE_KIND_MERGE:
 		err = r.runMergeLease(ctx, lease, job, files, progress, outcome)
 	case pb.LeaseKind_LEASE_KIND_PROCESS:
-		if err = r.runProcessLease(ctx, lease, job, files, progress, outcome); err == nil && outcome.GetPlan() != nil {
-			err = versionAndCheckPlan(outcome.GetPlan())
+		if err := r.runProcessLease(ctx, lease, job, files, progress, outcome); err != nil {
+			return err
+		}
+		if newPlan := outcome.GetPlan(); newPlan != nil { // a step has planned the job again
+			err = versionAndCheckPlan(newPlan)
 		}
 	case pb.LeaseKind_LEASE_KIND_EXECUTE:
 		err = r.runExecutorLease(ctx, lease, job, files, progress)
@@ -154,7 +164,56 @@ func (r *Runner) runByLeaseKind(
 	default:
 		err = processor.Fatal("this worker does not know leases of kind %s: it is older than its coordinator", lease.GetKind())
 	}
-	return err
+	if err != nil {
+		return err
+	}
+
+	return progress.checkBadRecordLimit(lease.GetDeadLetterBudget())
+}
+
+// completeSuccessfulOutcome adds the counters and the skipped records to the outcome.
+func completeSuccessfulOutcome(files *uploads.Files, progress *ProgressTracker, outcome *workpb.Outcome) {
+	// A batch that has stopped at a failed call still succeeds for the records before that call.
+	if stop := outcome.GetEarlyStop(); stop.GetFailure() != nil {
+		files.Name(stop.Failure)
+		stop.Failure = protocol.ClipFailure(stop.Failure)
+	}
+
+	outcome.DiskFull = progress.sawFullDisk.Load()
+	outcome.Counters = progress.fillCounters(outcome.GetCounters())
+	if skipped := progress.skippedRecordsSummary(); skipped != nil {
+		outcome.Class = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
+		outcome.Failure = skipped
+	}
+}
+
+// completeFailedOutcome discards whatever the attempt has produced, and describes err in the outcome instead.
+// tempGeneration is the generation that the temporary folder had when the attempt started.
+func (r *Runner) completeFailedOutcome(
+	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, outcome *workpb.Outcome,
+	err error, tempGeneration int,
+) {
+	if job.GetStage() != nil {
+		err = sink.ExplainByBookmark(ctx, r.Store, job.GetPlan().GetBookmark(), err)
+	}
+
+	exchange.Drop(ctx, r.outputStore(ctx), outcome.GetOutput())
+	exchange.Drop(ctx, r.Store, outcome.GetDeadLetters())
+	outcome.Output = nil
+	outcome.DeadLetters = nil
+	outcome.Counters = nil
+	outcome.Plan = nil
+	outcome.SplitPoints = nil
+	outcome.IsLast = false
+	outcome.EarlyStop = nil
+
+	cause := r.recoverTempFolder(ctx, err, tempGeneration)
+	class, failure := r.classifyError(ctx, cause, lease, job)
+	files.Name(failure)
+	outcome.Class = class
+	outcome.Failure = protocol.ClipFailure(addInputNameToFailure(failure, err, lease))
+
+	r.freeDiskAfterFailure(ctx, outcome)
 }
 
 // isQueryStage reports whether a stage is neither a stream nor runs the user's code. Repeating one of its batches after
@@ -168,8 +227,8 @@ func (r *Runner) AbortedOutcome(ctx context.Context, lease *workpb.Lease, job *w
 	class, failure := r.classifyError(ctx, nil, lease, job)
 	return &workpb.Outcome{
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: class,
-		// A nonzero Elapsed shows that the attempt has started.
-		Failure: protocol.ClipFailure(addInputNameToFailure(failure, nil, lease)), Elapsed: durationpb.New(time.Nanosecond),
+		Failure: protocol.ClipFailure(addInputNameToFailure(failure, nil, lease)),
+		Elapsed: durationpb.New(time.Nanosecond), // a nonzero time shows that the attempt has started
 	}
 }
 

@@ -43,8 +43,8 @@ func (f stepFunc) Run(ctx context.Context, a *processor.Attempt, in processor.In
 
 func (stepFunc) Close() error { return nil }
 
-// runnerFixture is a runner with 4 slots and 400 bytes of memory. Each test supplies its own steps for Go functions. The
-// steps for commands and encodings are the real ones.
+// runnerFixture is a runner with 4 slots and 400 bytes of memory. Each test supplies its own steps for Go functions.
+// The steps for commands and encodings are the real ones.
 type runnerFixture struct {
 	*Runner
 	*testing.T

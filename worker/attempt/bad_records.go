@@ -19,40 +19,52 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// runBisectLease finds where a failed batch can be split. If the batch can't be split further, the outcome names the record
-// that remains.
+// When a batch keeps failing, the coordinator searches for the record that causes the failure, with two kinds of
+// lease. Neither kind runs the stage's steps, and both carry the batch's last failure.
+//
+//  1. A bisect lease finds the positions at which the batch can be split. The coordinator runs the parts separately,
+//     and bisects those that fail again.
+//  2. Once a failing batch can't be split further, a dead-letter lease sets its records aside as dead letters, so
+//     that the job can continue without them.
+
+// runBisectLease finds where a failed batch can be split. If the batch can't be split further, the outcome names the
+// record that remains.
 func (r *Runner) runBisectLease(
 	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, outcome *workpb.Outcome,
 ) error {
-	var bad *pb.BadRecord
-	if named := lease.GetFailure().GetBadRecords(); len(named) > 0 {
-		bad = named[0]
+	failure := lease.GetFailure()
+	var suspect *pb.BadRecord // the record that the failure blames, if any
+	if blamed := failure.GetBadRecords(); len(blamed) > 0 {
+		suspect = blamed[0]
 	}
+
 	finder, err := r.newRecordFinder(ctx, lease, job, files)
 	if err != nil {
 		return err
 	}
-	cuts, err := finder.Bisect(ctx, lease.GetSplits(), bad)
+	cuts, err := finder.Bisect(ctx, lease.GetSplits(), suspect)
 	if err != nil {
 		return err
 	}
 	for _, at := range cuts {
 		outcome.SplitPoints = append(outcome.SplitPoints, lease.GetRange().GetFrom()+at)
 	}
-	if len(cuts) > 0 || lease.GetFailure() == nil {
+	if len(cuts) > 0 || failure == nil {
 		return nil
 	}
-	outcome.Failure = proto.CloneOf(lease.GetFailure())
-	if bad.GetFile() != "" && hasOutputFilePerInput(job) {
+
+	// The batch can't be split, so report the records that remain.
+	outcome.Failure = proto.CloneOf(failure)
+	if suspect.GetFile() != "" && hasOutputFilePerInput(job) {
 		// Keep the failure as it is, because it already names a record in the file.
 		return nil
 	}
-	outcome.Failure.Message = protocol.WithoutInput(lease.GetFailure())
+	outcome.Failure.Message = protocol.WithoutInput(failure)
 	outcome.Failure.Input = ""
 	outcome.Failure.BadRecords = nil
 	return finder.Each(ctx, lease.GetSplits(), protocol.MaxBadRecordBytes, func(record source.Record) error {
 		if len(outcome.Failure.BadRecords) < protocol.MaxBadRecords {
-			outcome.Failure.BadRecords = append(outcome.Failure.BadRecords, buildBadRecord(record, lease.GetFailure()))
+			outcome.Failure.BadRecords = append(outcome.Failure.BadRecords, buildBadRecord(record, failure))
 		}
 		return nil
 	})
@@ -73,6 +85,7 @@ func (r *Runner) runDeadLetterLease(
 		// Drop the record from the failure, because the dead letter already holds it.
 		cause.BadRecords = nil
 	}
+
 	deadLetters := &deadLetterWriter{ctx: ctx, store: r.Store, lease: lease}
 	defer deadLetters.abandon()
 	finder, err := r.newRecordFinder(ctx, lease, job, files)
@@ -81,20 +94,13 @@ func (r *Runner) runDeadLetterLease(
 	}
 	err = finder.Each(ctx, lease.GetSplits(), maxDeadLetterRecordBytes, func(record source.Record) error {
 		progress.addInputRead(1, record.Size)
-		bad := buildBadRecord(record, failure)
-		bad.FailedInvocation = isForFailedInvocation(lease, job)
-		isFile := isForFailedFileInvocation(lease, job) || bad.FailedInvocation && job.GetPlan().GetFormat() == pb.Format_FORMAT_FILES
-		if splits := lease.GetSplits(); isFile && len(splits) > 0 {
-			bad.Record = format.Excerpt([]byte(redactedFileName(splits[0].GetSource())), protocol.MaxBadRecordBytes)
-		} else if bad.FailedInvocation && isCutByUpstreamRecords(job) {
-			bad.Record = format.Excerpt(unwrapLineRecord(record.Start), protocol.MaxBadRecordBytes)
-		}
-		if err := progress.countBadRecord(bad, lease, false); err != nil {
+		const failImmediately = false // collect several records before reporting that there are too many
+		if err := progress.countBadRecord(buildDeadLetterSample(record, lease, job), lease, failImmediately); err != nil {
 			return err
 		}
 		return deadLetters.add(&pb.DeadLetter{
-			File: record.File, Offset: record.Offset, RecordBytes: record.Size, Failure: cause, Attempts: lease.GetFailureCount(),
-			Attempt: lease.GetFailedAttempt(),
+			File: record.File, Offset: record.Offset, RecordBytes: record.Size,
+			Failure: cause, Attempts: lease.GetFailureCount(), Attempt: lease.GetFailedAttempt(),
 		}, record.Start)
 	})
 	if err != nil {
@@ -104,6 +110,7 @@ func (r *Runner) runDeadLetterLease(
 	if deadLetters.count == 0 {
 		return &processor.Failure{Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Detail: failure}
 	}
+
 	if hint := advice.ForStatus(failure, job.GetSpec()); hint != nil {
 		progress.addNote(hint)
 	} else if failure.GetFailedInvocation() && note.CallTimedOut.Caused(failure) {
@@ -112,15 +119,37 @@ func (r *Runner) runDeadLetterLease(
 	if isForChangedInput(lease) {
 		progress.addNote(note.ItemsChanged.New())
 	}
+
 	outcome.DeadLetters, err = deadLetters.finish()
 	return err
 }
 
-// unwrapLineRecord returns the text of a stored record whose only column is "line". It returns any other record unchanged.
+// buildDeadLetterSample describes a dead-lettered record for the user. For a failed invocation of a program, it shows
+// the record as the program received it: as a file's name, or as a line.
+func buildDeadLetterSample(record source.Record, lease *workpb.Lease, job *workpb.JobContext) *pb.BadRecord {
+	bad := buildBadRecord(record, lease.GetFailure())
+	bad.FailedInvocation = isForFailedInvocation(lease, job)
+	if !bad.FailedInvocation {
+		return bad
+	}
+
+	isFile := isForFailedFileInvocation(lease, job) || job.GetPlan().GetFormat() == pb.Format_FORMAT_FILES
+	if splits := lease.GetSplits(); isFile && len(splits) > 0 {
+		bad.Record = format.Excerpt([]byte(redactedFileName(splits[0].GetSource())), protocol.MaxBadRecordBytes)
+	} else if isCutByUpstreamRecords(job) {
+		bad.Record = format.Excerpt(unwrapLineRecord(record.Start), protocol.MaxBadRecordBytes)
+	}
+	return bad
+}
+
+// unwrapLineRecord returns the text of a stored record whose only column is "line". It returns any other record
+// unchanged.
 func unwrapLineRecord(record []byte) []byte {
 	var columns map[string]any
-	err := json.Unmarshal(record, &columns)
-	if line, isText := columns["line"].(string); err == nil && isText && len(columns) == 1 {
+	if err := json.Unmarshal(record, &columns); err != nil {
+		return record
+	}
+	if line, isText := columns["line"].(string); isText && len(columns) == 1 {
 		return []byte(line)
 	}
 	return record
@@ -130,10 +159,12 @@ func unwrapLineRecord(record []byte) []byte {
 func buildBadRecord(record source.Record, failure *pb.Failure) *pb.BadRecord {
 	reason, _, _ := strings.Cut(protocol.WithoutInput(failure), "\n")
 	for _, known := range failure.GetBadRecords() {
-		if known.GetOffset() < 0 || known.GetFile() == record.File && known.GetOffset() == record.Offset {
+		isSameRecord := known.GetFile() == record.File && known.GetOffset() == record.Offset
+		if offsetIsUnknown := known.GetOffset() < 0; offsetIsUnknown || isSameRecord {
 			reason = known.GetReason()
 		}
 	}
+
 	return protocol.ClipBadRecord(&pb.BadRecord{
 		File:   record.File,
 		Offset: record.Offset,
@@ -149,14 +180,17 @@ func hasOutputFilePerInput(job *workpb.JobContext) bool {
 	return jobspec.HasFilePerInput(job.GetSpec())
 }
 
-// isForFailedInvocation reports whether a lease deals with a failed invocation of a program, whose input is to be dead-lettered.
+// isForFailedInvocation reports whether a lease deals with a failed invocation of a program, whose input is to be
+// dead-lettered.
 func isForFailedInvocation(lease *workpb.Lease, job *workpb.JobContext) bool {
 	return lease.GetFailure().GetFailedInvocation() && job.GetStage().GetInvocations() != nil
 }
 
-// isForFailedFileInvocation is like isForFailedInvocation, but also requires that the invocation's input is a whole file.
+// isForFailedFileInvocation is like isForFailedInvocation, but also requires that the invocation's input is a whole
+// file.
 func isForFailedFileInvocation(lease *workpb.Lease, job *workpb.JobContext) bool {
-	return isForFailedInvocation(lease, job) && job.GetStage().GetInvocations().GetOfItems() && job.GetStage().GetCut().GetWholeFiles()
+	stage := job.GetStage()
+	return isForFailedInvocation(lease, job) && stage.GetInvocations().GetOfItems() && stage.GetCut().GetWholeFiles()
 }
 
 // isForChangedInput reports whether a lease dead-letters items because their input has changed; see

@@ -48,34 +48,49 @@ func (b *batchRun) initStepAttempt(files *uploads.Files, reads []processor.Read)
 	lease := b.lease
 	job := b.job
 	progress := b.progress
-	cut := job.GetStage().GetCut()
+	stage := job.GetStage()
+	cut := stage.GetCut()
 	slots := min(max(int(lease.GetSlots()), 1), r.Slots)
+	maySkipRecords := lease.GetDeadLetterBudget() > 0
+
 	b.stepAttempt = processor.Attempt{
-		JobID: job.GetJobId(), Stage: job.GetStage().GetName(), Params: job.GetSpec().GetParams(),
-		Batch: uint64(lease.GetBatch()), Number: lease.GetAttempt(),
+		// Which batch this is.
+		JobID: job.GetJobId(), Stage: stage.GetName(), Params: job.GetSpec().GetParams(), TimeZone: job.GetSpec().GetTimeZone(),
+		Batch: uint64(lease.GetBatch()), Number: lease.GetAttempt(), OnlyBatch: isOnlyBatchOfStage(lease, stage),
 		Position: lease.GetRange().GetFrom(), EndPosition: lease.GetRange().GetTo(),
-		TimeZone: job.GetSpec().GetTimeZone(), Threads: slots, MemoryBytes: r.usableMemoryBytes(job) * int64(slots) / int64(r.Slots),
-		OnlyBatch: isOnlyBatchOfStage(lease, job.GetStage()), Reads: reads, Programs: files.Programs, ModuleRoot: files.ModuleRoot,
-		Read: progress.addInputRead, Delivered: progress.addSinkDeliveries, Status: progress.setStatus, Count: progress.addToCustomCounter, Note: progress.addNote,
-		MaySkip: lease.GetDeadLetterBudget() > 0, Divisible: cut.GetRule() != workpb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
-		Skip: b.skipBadRecord, Log: b.logProgramOutput, TempDir: b.ensureTempDir, Show: progress.setRunningProgram, Shutdown: progress.Shutdown,
-		TriesElsewhere: lease.GetRetriesOnOtherHost(),
-		CheckDisk:      func(stderr string) string { return r.diagnoseFullDisk(progress, stderr) },
-		Last:           func() { b.outcome.IsLast = true },
-		Replan:         func(stages []*workpb.StagePlan) { b.outcome.Plan = &workpb.Plan{Stages: stages} },
+
+		// What the steps may use.
+		Threads: slots, LeasedGPUs: needs.Devices(lease.GetGpuMask()), TempDir: b.ensureTempDir,
+		Reads: reads, Programs: files.Programs, ModuleRoot: files.ModuleRoot, Shutdown: progress.Shutdown,
+		MemoryBytes: r.usableMemoryBytes(job) * int64(slots) / int64(r.Slots),
+
+		// How they report progress and results.
+		Read: progress.addInputRead, Delivered: progress.addSinkDeliveries, Count: progress.addToCustomCounter,
+		Status: progress.setStatus, Show: progress.setRunningProgram, Note: progress.addNote, Log: b.logProgramOutput,
+		Last:   func() { b.outcome.IsLast = true },
+		Replan: func(stages []*workpb.StagePlan) { b.outcome.Plan = &workpb.Plan{Stages: stages} },
+
+		// How they handle failures.
+		Skip:               b.skipBadRecord,
+		MaySkip:            maySkipRecords,
+		MaySkipInvocations: (maySkipRecords || lease.GetExemptsFailedInvocations()) && !stage.GetInvocations().GetOfItems(),
+		Divisible:          cut.GetRule() != workpb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
+		TriesElsewhere:     lease.GetRetriesOnOtherHost(),
+		MemoryRemedy:       advice.ForQueryMemory(job.GetSpec(), stage),
+		CheckDisk:          func(stderr string) string { return r.diagnoseFullDisk(progress, stderr) },
 	}
+
+	// On a host of `run --ssh`, modules come from the user's machine rather than from uploads.
 	if origin := r.DataRoots.Origin(); origin != nil {
 		b.stepAttempt.ModuleRoot = func() (string, error) { return origin.Path("/"), nil }
 	}
-	if cut.GetSerial() {
-		b.stepAttempt.Stream, b.stepAttempt.LogNote = progress.setStreamStatus, func(n *pb.Note) { b.appendToJobLog([]byte(n.GetText() + "\n")) }
+	if isStream := cut.GetSerial(); isStream {
+		b.stepAttempt.Stream = progress.setStreamStatus
+		b.stepAttempt.LogNote = func(n *pb.Note) { b.appendToJobLog([]byte(n.GetText() + "\n")) }
 	}
-	b.stepAttempt.MaySkipInvocations = (b.stepAttempt.MaySkip || lease.GetExemptsFailedInvocations()) && !job.GetStage().GetInvocations().GetOfItems()
-	if job.GetStage().GetByItem() {
+	if stage.GetByItem() {
 		b.stepAttempt.Single = &processor.Single{}
 	}
-	b.stepAttempt.MemoryRemedy = advice.ForQueryMemory(job.GetSpec(), job.GetStage())
-	b.stepAttempt.LeasedGPUs = needs.Devices(lease.GetGpuMask())
 	if r.AwaitRatePermit != nil {
 		b.stepAttempt.PermitStep = b.awaitRatePermit
 	}
@@ -89,12 +104,14 @@ func (b *batchRun) awaitRatePermit(ctx context.Context, step uint32) error {
 	return err
 }
 
+// skipBadRecord sends a record to the dead letters. It fails if the job allows no more bad records.
 func (b *batchRun) skipBadRecord(bad *processor.BadRecord) error {
 	if b.widenings.tryWidenFor(bad) {
 		// The job will restart with wider types. Keep reading, because the rest of the batch may need even wider
 		// ones.
 		return nil
 	}
+
 	// A stream must fail at the first bad record over the limit, because its results become visible immediately.
 	failImmediately := b.job.GetStage().GetCut().GetSerial()
 	b.progress.recordFirstFailedCall(bad)
@@ -105,7 +122,8 @@ func (b *batchRun) skipBadRecord(bad *processor.BadRecord) error {
 }
 
 func (b *batchRun) appendToJobLog(text []byte) {
-	b.runner.JobLogs.Append(b.runner.LeaseProof(b.lease), b.job.GetStage().GetName(), uint64(b.lease.GetBatch()), b.lease.GetAttempt(), text)
+	proof := b.runner.LeaseProof(b.lease)
+	b.runner.JobLogs.Append(proof, b.job.GetStage().GetName(), uint64(b.lease.GetBatch()), b.lease.GetAttempt(), text)
 }
 
 func (b *batchRun) logProgramOutput(text []byte) {

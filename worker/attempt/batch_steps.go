@@ -15,34 +15,44 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 )
 
-// runSteps runs the steps of a stage, and adds their times to the outcome. In a traced lease, reading and
-// processing get overlapping spans. The read span ends at the last read.
+// runSteps runs the steps of a stage over the batch's input, and adds their times to the outcome.
 func (b *batchRun) runSteps(ctx context.Context, links []chain.Link, in processor.Input, out processor.Output) error {
 	ctx = b.addProgressEstimator(ctx, in)
-	a := &b.stepAttempt
+
+	// In a traced lease, reading and processing get overlapping spans.
 	if _, readSpan := telemetry.StartChildSpan(ctx, "read"); readSpan.IsRecording() {
-		var lastReadAt atomic.Pointer[time.Time]
-		lastReadAt.Store(new(time.Now()))
-		countRead := a.Read
-		a.Read = func(records, bytes int64) {
-			countRead(records, bytes)
-			lastReadAt.Store(new(time.Now()))
-		}
+		lastReadAt := b.trackLastRead()
 		defer func() { readSpan.End(trace.WithTimestamp(*lastReadAt.Load())) }()
 	}
-	ctx, span := telemetry.StartChildSpan(ctx, "process")
-	defer span.End()
-	times, err := chain.Timed(ctx, a, links, in, out)
+	ctx, processSpan := telemetry.StartChildSpan(ctx, "process")
+	defer processSpan.End()
+
+	stepTimes, err := chain.Timed(ctx, &b.stepAttempt, links, in, out)
+
 	// Report no times for a merge, because its steps are not the stage's steps.
 	if b.lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS {
-		for _, took := range times {
-			// Multiply by the threads to get slot time, the unit in which the stage's total is measured.
-			b.outcome.StepTimes = append(b.outcome.StepTimes, durationpb.New(took*time.Duration(a.Threads)))
+		for _, elapsed := range stepTimes {
+			slotTime := elapsed * time.Duration(b.stepAttempt.Threads) // the unit of the stage's total
+			b.outcome.StepTimes = append(b.outcome.StepTimes, durationpb.New(slotTime))
 		}
 	}
+
 	b.hadNothingToDo = errors.Is(err, processor.ErrNothingToDo)
 	if b.hadNothingToDo {
 		return nil
 	}
 	return err
+}
+
+// trackLastRead wraps the callback through which the steps count their input, so that each read updates the result.
+func (b *batchRun) trackLastRead() (lastReadAt *atomic.Pointer[time.Time]) {
+	lastReadAt = new(atomic.Pointer[time.Time])
+	lastReadAt.Store(new(time.Now()))
+
+	countRead := b.stepAttempt.Read
+	b.stepAttempt.Read = func(records, bytes int64) {
+		countRead(records, bytes)
+		lastReadAt.Store(new(time.Now()))
+	}
+	return lastReadAt
 }

@@ -17,10 +17,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// callBatchRun runs a batch of a stage that calls the user's code for each record. Such a batch may stop before any of
-// its records, while the reader has already read further. So the step that makes the calls counts the records, and
-// the reader doesn't. If the reader finds bad records, they are held back until it is known whether they come
-// before the stop.
+// This file runs the batches of a stage that calls the user's code once for each record. Calls can be slow and have
+// side effects, so such a batch keeps the results that it has instead of failing as a whole. It can end before the end
+// of its range in two ways:
+//
+//   - It stops early, for example at a record whose call has failed. The outcome's EarlyStop gives the position.
+//   - It returns records: while still running, it gives the rest of its range back to the coordinator.
+//
+// In both cases, the reader has usually read beyond the last record that belongs to the batch. The step that makes the
+// calls therefore counts the records in place of the reader, and unreadable records are held back until
+// finalizeStopAndCounts knows which of them come before the end. The steps identify a record by a processor.Mark,
+// which locateRecord translates into a position in the batch's range.
+
+// callBatchRun is the state of a batch that calls the user's code for each record.
 type callBatchRun struct {
 	*batchRun
 	sourceReader *source.Reader
@@ -40,43 +49,34 @@ type locatedRecord struct {
 
 // runCallSteps runs the steps. It adds their timing to the outcome, and the position at which the batch has stopped, if
 // any.
-func (c *callBatchRun) runCallSteps(ctx context.Context, instantFailureStreak *atomic.Int64, links []chain.Link, in processor.Input, out processor.Output) error {
-	started := time.Now()
-	planned := c.job.GetStage().GetCalls()
-	rules := processor.CallRules{
-		Retries: int(planned.GetRetries()), For: c.lease.GetCallStartWindow().AsDuration(), Futile: instantFailureStreak,
-		MayStop:    planned.GetMayStop() && c.sourceReader.MayLocate(c.lease.GetSplits()),
-		Locate:     func(mark processor.Mark) bool { return c.trySetStopPosition(ctx, mark) },
-		FirstRetry: int(c.lease.GetFirstRetryNumber()), MayPostpone: c.lease.GetMayPostponeRetry(),
-		HasSuccessfulCall: c.lease.GetHasSuccessfulCall(),
-	}
-	if c.lease.GetMayReturnRecords() {
-		rules.ReturnRecords = func(last processor.Mark) bool { return c.tryReturnRecordsAfter(ctx, last) }
-	}
-	if c.lease.GetIsLastCall() {
-		rules.Retries = 0
-		rules.IsExtraAttempt = true
-	}
+func (c *callBatchRun) runCallSteps(
+	ctx context.Context, instantFailureStreak *atomic.Int64, links []chain.Link, in processor.Input, out processor.Output,
+) error {
+	startedAt := time.Now()
 	limits := jobspec.AllLimits(c.job.GetSpec())
-	rules.Timeout = limits.OfCalls(c.job.GetStage()).GetTimeout().AsDuration()
+	rules := c.buildCallRules(ctx, limits, instantFailureStreak)
 	calls := processor.NewCalls(rules)
 	c.progress.callTracker.Store(calls)
 	c.stepAttempt.Calls = calls.Later()
 	if rules.MayStop {
-		links = c.makeChainStoppable(links, int(planned.GetStep()), calls)
+		links = c.makeChainStoppable(links, int(c.job.GetStage().GetCalls().GetStep()), calls)
 	}
+
 	err := c.runSteps(ctx, c.withPerStepCallRules(links, limits), in, out)
 	c.disableRecordReturn()
+
+	// Retries are reported even if the batch has failed.
 	report := calls.Report()
 	c.outcome.NotableCalls = calls.Items()
 	c.outcome.CallRetries = report.Retries
 	c.outcome.RecoveredRecords = report.Recovered
-	if c.lease.GetIsLastCall() || rules.FirstRetry > 0 {
+	if leaseIsRetry := c.lease.GetIsLastCall() || rules.FirstRetry > 0; leaseIsRetry {
 		c.outcome.CallRetries++
 	}
 	if err != nil {
 		return err
 	}
+
 	if report.RetryTime > 0 {
 		c.outcome.RetryTime = durationpb.New(report.RetryTime)
 		c.outcome.RetriedError = protocol.Clip(report.RetriedError, protocol.MaxProgressBytes)
@@ -86,21 +86,50 @@ func (c *callBatchRun) runCallSteps(ctx context.Context, instantFailureStreak *a
 	}
 	// Report the time before the first call, because the coordinator uses it to size batches.
 	if !report.Began.IsZero() && rules.For > 0 {
-		c.outcome.SeekTime = durationpb.New(report.Began.Sub(started) - report.LoadingFirst)
+		c.outcome.SeekTime = durationpb.New(report.Began.Sub(startedAt) - report.LoadingFirst)
 	}
+
 	c.repeatedRecordCount = report.Repeated
-	if report.Failure != nil && report.Postponed == nil && rules.Retries > 0 {
+	if usedUpRetries := report.Failure != nil && report.Postponed == nil && rules.Retries > 0; usedUpRetries {
 		// Leave out the failed record. It is counted as repeated later, when it is dead-lettered.
 		c.repeatedRecordCount = max(c.repeatedRecordCount-1, 0)
 	}
+
 	if !rules.MayStop {
 		return nil
 	}
 	return c.finalizeStopAndCounts(report, in)
 }
 
-// trySetStopPosition finds the position of the record at mark, and stores it in c.stopAt. It reports whether the record has a
-// position of its own. It ignores read errors, because the batch's own reader reports them.
+// buildCallRules returns the rules for retrying calls and for ending early, as the plan and the lease specify them.
+func (c *callBatchRun) buildCallRules(
+	ctx context.Context, limits jobspec.StepLimits, instantFailureStreak *atomic.Int64,
+) processor.CallRules {
+	planned := c.job.GetStage().GetCalls()
+	rules := processor.CallRules{
+		Timeout:           limits.OfCalls(c.job.GetStage()).GetTimeout().AsDuration(),
+		Retries:           int(planned.GetRetries()),
+		FirstRetry:        int(c.lease.GetFirstRetryNumber()),
+		MayPostpone:       c.lease.GetMayPostponeRetry(),
+		HasSuccessfulCall: c.lease.GetHasSuccessfulCall(),
+		Futile:            instantFailureStreak,
+		For:               c.lease.GetCallStartWindow().AsDuration(),
+		MayStop:           planned.GetMayStop() && c.sourceReader.MayLocate(c.lease.GetSplits()),
+		Locate:            func(mark processor.Mark) bool { return c.trySetStopPosition(ctx, mark) },
+	}
+
+	if c.lease.GetMayReturnRecords() {
+		rules.ReturnRecords = func(last processor.Mark) bool { return c.tryReturnRecordsAfter(ctx, last) }
+	}
+	if c.lease.GetIsLastCall() {
+		rules.Retries = 0
+		rules.IsExtraAttempt = true
+	}
+	return rules
+}
+
+// trySetStopPosition finds the position of the record at mark, and stores it in c.stopPosition. It reports whether the
+// record has a position of its own. It ignores read errors, because the batch's own reader reports them.
 func (c *callBatchRun) trySetStopPosition(ctx context.Context, mark processor.Mark) bool {
 	var err error
 	c.stopPosition, err = c.locateRecord(ctx, mark)
@@ -114,17 +143,19 @@ func (c *callBatchRun) locateRecord(ctx context.Context, mark processor.Mark) (s
 	return source.Located{From: mark.Index, To: mark.Index + 1}, nil
 }
 
-// tryReturnRecordsAfter gives the part of the batch's range after a record back to the coordinator. It reports whether it has
-// given back any positions.
+// tryReturnRecordsAfter gives the part of the batch's range after a record back to the coordinator. It reports whether
+// it has given back any positions.
 func (c *callBatchRun) tryReturnRecordsAfter(ctx context.Context, last processor.Mark) bool {
 	at, err := c.locateRecord(ctx, last)
 	from := c.lease.GetRange().GetFrom() + at.To
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if err != nil || c.stepsEnded || from >= c.lease.GetRange().GetTo() {
 		return false
 	}
-	c.lastKeptRecord = &locatedRecord{last, at}
+
+	c.lastKeptRecord = &locatedRecord{Mark: last, Located: at}
 	c.outcome.ReturnedFrom = from
 	c.progress.returnedFromPosition.Store(from)
 	if c.progress.OnUrgentProgress != nil {
@@ -133,26 +164,28 @@ func (c *callBatchRun) tryReturnRecordsAfter(ctx context.Context, last processor
 	return true
 }
 
-// disableRecordReturn makes later calls of tryReturnRecordsAfter fail. Otherwise an abandoned step could still change the outcome.
+// disableRecordReturn makes later calls of tryReturnRecordsAfter fail. Otherwise an abandoned step could still change
+// the outcome.
 func (c *callBatchRun) disableRecordReturn() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stepsEnded = true
 }
 
-// makeChainStoppable returns a copy of links that lets the batch stop early. The parameter caller is the index of the step
-// that makes the calls and decides where to stop.
+// makeChainStoppable returns a copy of links that lets the batch stop early. The step at callerIndex makes the calls
+// and decides where to stop, so it takes over the counting of records from the steps before it.
 func (c *callBatchRun) makeChainStoppable(links []chain.Link, callerIndex int, calls *processor.Calls) []chain.Link {
 	links = slices.Clone(links)
 	for i := range links[:callerIndex] {
 		links[i].Stops = true
-		links[i].Step = attemptOverrideStep{links[i].Step, func(a *processor.Attempt) {
+		links[i].Step = attemptOverrideStep{Step: links[i].Step, overrideAttempt: func(a *processor.Attempt) {
 			a.Read = func(int64, int64) {}
 			a.Skip = c.deferUnreadableRecord
 			a.Unread = c.deferUnreadableRecord
 		}}
 	}
-	links[callerIndex].Step = attemptOverrideStep{links[callerIndex].Step, func(a *processor.Attempt) {
+
+	links[callerIndex].Step = attemptOverrideStep{Step: links[callerIndex].Step, overrideAttempt: func(a *processor.Attempt) {
 		a.Read = c.stepAttempt.Read
 		a.Unread = c.deferUnreadableRecord
 		a.Calls = calls
@@ -166,15 +199,14 @@ type attemptOverrideStep struct {
 	overrideAttempt func(*processor.Attempt)
 }
 
-// Run runs the step with an adapted copy of the attempt.
+// Run runs the step with a modified copy of the attempt.
 func (s attemptOverrideStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	own := *a
 	s.overrideAttempt(&own)
 	return s.Step.Run(ctx, &own, in, out)
 }
 
-// deferUnreadableRecord saves a record that could not be read. The method settle later counts the record, if it belongs to the
-// batch.
+// deferUnreadableRecord saves a record that could not be read, until it is known whether it belongs to the batch.
 func (c *callBatchRun) deferUnreadableRecord(bad *processor.BadRecord) error {
 	own := *bad
 	own.Record = slices.Clone(bad.Record)
@@ -184,26 +216,30 @@ func (c *callBatchRun) deferUnreadableRecord(bad *processor.BadRecord) error {
 	return nil
 }
 
-// finalizeStopAndCounts counts the batch's input bytes and unreadable records. If the batch has stopped early or given up the
-// rest of its range, settle counts only up to that point.
+// finalizeStopAndCounts adds the early stop, if any, to the outcome, and counts the batch's input bytes and unreadable
+// records. If the batch has stopped early or returned records, it counts only up to that point.
 func (c *callBatchRun) finalizeStopAndCounts(report processor.CallReport, in processor.Input) error {
+	splits := c.lease.GetSplits()
 	var bytes int64
 	for _, part := range in.Parts {
 		bytes += part.Bytes
 	}
-	if splits := c.lease.GetSplits(); c.lastKeptRecord != nil {
-		bytes = c.lastKeptRecord.BytesTo
+
+	if kept := c.lastKeptRecord; kept != nil {
+		bytes = kept.BytesTo
 		if len(splits) > 0 {
-			c.dropUnreadableFrom(c.lastKeptRecord.Mark, splits[c.lastKeptRecord.Split+1:])
+			c.dropUnreadableFrom(kept.Mark, splits[kept.Split+1:])
 		}
 	}
-	if mark := report.Stop; mark != nil {
+
+	if report.Stop != nil {
 		at := c.stopPosition
-		if splits := c.lease.GetSplits(); len(splits) > 0 {
-			c.dropUnreadableFrom(*mark, splits[at.Split+1:])
-		}
-		start := c.lease.GetRange().GetFrom()
 		bytes = at.BytesBefore
+		if len(splits) > 0 {
+			c.dropUnreadableFrom(*report.Stop, splits[at.Split+1:])
+		}
+
+		start := c.lease.GetRange().GetFrom()
 		c.outcome.EarlyStop = &workpb.EarlyStop{Position: start + at.From, PostponedRetry: report.Postponed}
 		if report.Failure != nil {
 			c.outcome.EarlyStop.Failure = report.Failure.Detail
@@ -211,6 +247,7 @@ func (c *callBatchRun) finalizeStopAndCounts(report processor.CallReport, in pro
 			c.outcome.EarlyStop.FailedCall = report.StopItem
 		}
 	}
+
 	c.progress.bytesRead.Store(bytes)
 	for _, bad := range c.unreadableRecords {
 		if err := c.stepAttempt.SkipUnread(bad); err != nil {
@@ -220,20 +257,22 @@ func (c *callBatchRun) finalizeStopAndCounts(report processor.CallReport, in pro
 	return nil
 }
 
-// dropUnreadableFrom drops the unreadable records at or after a mark. The parameter later lists the batch's splits that
-// follow the split with the mark.
+// dropUnreadableFrom drops the unreadable records at or after a mark, except those whose offset is unknown. laterSplits
+// are the splits that follow the split with the mark.
 func (c *callBatchRun) dropUnreadableFrom(mark processor.Mark, laterSplits []*workpb.Split) {
 	laterFiles := map[string]bool{}
 	for _, s := range laterSplits {
 		laterFiles[s.GetSource().Place()] = true
 	}
+
 	c.unreadableRecords = slices.DeleteFunc(c.unreadableRecords, func(bad *processor.BadRecord) bool {
-		return bad.Offset >= 0 && (laterFiles[bad.File] || bad.File == mark.File && bad.Offset >= mark.Offset)
+		isLaterInSameFile := bad.File == mark.File && bad.Offset >= mark.Offset
+		return bad.Offset >= 0 && (laterFiles[bad.File] || isLaterInSameFile)
 	})
 }
 
-// hasStoppedAtFirstRecord reports whether the batch has stopped at its first record, because that record has failed. Such a
-// batch has no output.
+// hasStoppedAtFirstRecord reports whether the batch has stopped at its first record, because that record has failed.
+// Such a batch has no output.
 func (b *batchRun) hasStoppedAtFirstRecord() bool {
 	stop := b.outcome.GetEarlyStop()
 	return stop != nil && stop.GetPosition() == b.lease.GetRange().GetFrom()

@@ -19,14 +19,16 @@ import (
 // maxDeadLetterRecordBytes limits the record in a dead letter, in bytes.
 const maxDeadLetterRecordBytes = 1 << 20
 
-// deadLetterWriter writes an attempt's dead letters, one per frame.
+// deadLetterWriter writes an attempt's dead letters, which are the records that it has skipped, each with its failure.
+// They go to a separate output in the store, one per frame. The output is created on first use, because most attempts
+// have no dead letters. The methods are safe for concurrent use.
 type deadLetterWriter struct {
 	ctx   context.Context
 	store store.Store
 	lease *workpb.Lease
 
 	mu          sync.Mutex
-	frameWriter *exchange.Writer // nil before the first letter
+	frameWriter *exchange.Writer // nil before the first dead letter
 	count       int64
 }
 
@@ -49,6 +51,7 @@ func (w *deadLetterWriter) add(letter *pb.DeadLetter, record []byte) error {
 	if err != nil {
 		return err
 	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.count++
@@ -66,11 +69,12 @@ func (w *deadLetterWriter) finish() (*workpb.Output, error) {
 	if w.frameWriter == nil {
 		return nil, nil
 	}
-	output, err := w.frameWriter.Finish()
-	if output != nil {
-		output.Records = w.count
+
+	finished, err := w.frameWriter.Finish()
+	if finished != nil {
+		finished.Records = w.count
 	}
-	return output, err
+	return finished, err
 }
 
 // abandon discards the dead letters of a failed attempt.

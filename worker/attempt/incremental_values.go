@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// incrementalValueCache caches an incremental job's new input values between batches. These are the records that the job's
-// bookmark doesn't have yet.
+// incrementalValueCache caches an incremental job's new input values between batches. These are the records that the
+// job's bookmark doesn't have yet.
 type incrementalValueCache struct {
 	mu            sync.Mutex
 	contextDigest string // the digest of the context for which the values were read
@@ -26,18 +26,21 @@ type incrementalValueCache struct {
 	isInputVerified bool
 }
 
-// loadIncrementalValues returns a lease's records for an incremental job whose planner has picked the new records by their
-// values. For other leases, it returns nil.
+// loadIncrementalValues returns a lease's records for an incremental job whose planner has picked the new records by
+// their values. For other leases, it returns nil.
 func (r *Runner) loadIncrementalValues(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) ([]processor.Value, error) {
 	draft := job.GetPlan().GetBookmark()
 	leaseRange := lease.GetRange()
-	if !protocol.HasValues(draft) || leaseRange.GetStage() != 1 || len(lease.GetSplits()) == 0 {
+	readsJobInput := leaseRange.GetStage() == 1 && len(lease.GetSplits()) > 0
+	if !protocol.HasValues(draft) || !readsJobInput {
 		return nil, nil
 	}
+
 	entry, _ := r.newValuesByJob.LoadOrStore(job.GetJob(), &incrementalValueCache{})
 	cache := entry.(*incrementalValueCache)
 	cache.mu.Lock()
 	defer cache.mu.Unlock()
+
 	if cache.newValues == nil || cache.contextDigest != job.GetDigest() {
 		all, err := bookmark.ReadValues(ctx, r.Store, draft)
 		if err != nil {
@@ -47,12 +50,15 @@ func (r *Runner) loadIncrementalValues(ctx context.Context, lease *workpb.Lease,
 		cache.contextDigest = job.GetDigest()
 		cache.isInputVerified = false
 	}
+
+	// A lease that dead-letters changed input would fail this check.
 	if !cache.isInputVerified && !isForChangedInput(lease) {
 		if err := planner.CheckInput(ctx, job, planner.Deps{Store: r.Store, Roots: r.DataRoots}); err != nil {
 			return nil, sink.BookmarkFailure(draft.GetMarker().GetId(), err)
 		}
 		cache.isInputVerified = true
 	}
+
 	return doneitems.Decode(cache.newValues, leaseRange.GetFrom(), leaseRange.GetTo())
 }
 
@@ -67,12 +73,13 @@ func (list valueRecordFinder) Bisect(context.Context, []*workpb.Split, *pb.BadRe
 // Each calls f for each record. It passes the file and the offset at which the planner has found the record.
 func (list valueRecordFinder) Each(_ context.Context, _ []*workpb.Split, maxRecordBytes int, f func(source.Record) error) error {
 	for _, v := range list {
-		if err := f(source.Record{
+		record := source.Record{
 			File:   v.File,
 			Offset: v.Offset,
 			Start:  v.Record[:min(len(v.Record), maxRecordBytes)],
 			Size:   int64(len(v.Record)),
-		}); err != nil {
+		}
+		if err := f(record); err != nil {
 			return err
 		}
 	}

@@ -14,12 +14,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// addInputNameToFailure adds the name of the attempt's input to a failure's message. It does nothing if the message already
-// names the input, or if the failure is unrelated to the input.
+// addInputNameToFailure adds the name of the attempt's input to a failure's message. It does nothing if the message
+// already names the input, or if the failure is unrelated to the input.
 func addInputNameToFailure(failure *pb.Failure, err error, lease *workpb.Lease) *pb.Failure {
 	inputName := formatInputName(lease.GetSplits(), (*workpb.Fragment).Place)
-	cause, known := errors.AsType[*processor.Failure](err)
-	if failure == nil || inputName == "" || len(failure.GetBadRecords()) > 0 && failure.GetBadRecords()[0].GetFile() != "" || temp.IsFull(err) || known && cause.InTable {
+	if failure == nil || inputName == "" {
+		return failure
+	}
+
+	badRecords := failure.GetBadRecords()
+	namesBadRecordFile := len(badRecords) > 0 && badRecords[0].GetFile() != ""
+	cause, isClassified := errors.AsType[*processor.Failure](err)
+	isUnrelatedToInput := temp.IsFull(err) || isClassified && cause.InTable
+	if namesBadRecordFile || isUnrelatedToInput {
 		return failure
 	}
 	for _, split := range lease.GetSplits() {
@@ -27,11 +34,12 @@ func addInputNameToFailure(failure *pb.Failure, err error, lease *workpb.Lease) 
 			return failure
 		}
 	}
+
 	protocol.SetInput(failure, inputName)
 	return failure
 }
 
-// formatInputName names the input of a batch.
+// formatInputName describes the input of a batch for the user. The function name returns the name to show for a file.
 func formatInputName(splits []*workpb.Split, name func(*workpb.Fragment) string) string {
 	switch len(splits) {
 	case 0:
@@ -48,6 +56,7 @@ func formatSplitName(split *workpb.Split, file string) string {
 	if p := split.GetSource().GetPartition(); p != nil {
 		return fmt.Sprintf("%s, offsets %d to %d", file, p.From+split.GetFrom(), p.From+split.GetTo())
 	}
+
 	fragment := split.GetSource()
 	unit := "bytes"
 	switch {
@@ -60,13 +69,14 @@ func formatSplitName(split *workpb.Split, file string) string {
 	if fragment.GetSection().GetSkipped() > 0 {
 		span += " of its new part"
 	}
+
 	switch {
 	case fragment.GetPath() == "":
 		return span
 	case split.GetFrom() == 0 && split.GetTo() >= fragment.GetExtent():
 		return file
-	// Omit the offsets, because they may count decompressed bytes.
 	case fragment.GetWhole() && unit == "bytes":
+		// Omit the offsets, because they may count decompressed bytes.
 		return "a part of " + file
 	}
 	return file + ", " + span

@@ -1,7 +1,6 @@
 package attempt
 
 import (
-	"cmp"
 	"context"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -12,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-// runMergeLease combines a lease's inputs into one output. If the inputs are sorted by key, it merges them in key order.
-// Otherwise it runs the stage's combine step on them.
+// runMergeLease combines a lease's inputs into one output. If the inputs are sorted by key, it merges them in key
+// order. Otherwise it runs the stage's combine step on them.
 func (r *Runner) runMergeLease(
 	ctx context.Context,
 	lease *workpb.Lease,
@@ -21,12 +20,18 @@ func (r *Runner) runMergeLease(
 	files *uploads.Files,
 	progress *ProgressTracker,
 	outcome *workpb.Outcome,
-) (err error) {
+) error {
 	if job.GetStage().GetOutput() != workpb.OutputKind_OUTPUT_KIND_KEYED {
 		return r.runProcessLease(ctx, lease, job, files, progress, outcome)
 	}
+
 	name := output.Name(lease.GetRange(), lease.GetFence())
-	outcome.Output, err = exchange.Merge(ctx, r.outputStore(ctx), name, lease.GetInputs(), protocol.AllowsBitPacking(job.GetStage()), progress.addInputRead)
-	outcome.Counters = &pb.Counters{RecordsOut: outcome.GetOutput().GetRecords(), BytesOut: outcome.GetOutput().GetBytes()}
-	return cmp.Or(err, ctx.Err())
+	packIntegers := protocol.AllowsBitPacking(job.GetStage())
+	merged, err := exchange.Merge(ctx, r.outputStore(ctx), name, lease.GetInputs(), packIntegers, progress.addInputRead)
+	outcome.Output = merged // even after an error, so that Run deletes it
+	outcome.Counters = &pb.Counters{RecordsOut: merged.GetRecords(), BytesOut: merged.GetBytes()}
+	if err != nil {
+		return err
+	}
+	return ctx.Err()
 }

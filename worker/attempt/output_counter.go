@@ -13,6 +13,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 )
 
+// A batch reports how many records it has written. Usually these can be counted as they reach the output, as rows or
+// as lines of text. However, if the last step is an encoder, the output receives bytes in a format such as Parquet, so
+// the records have to be counted before that step. insertIntoChain chooses the place.
+
 // recordCounter counts the records that pass through an output.
 type recordCounter struct {
 	processor.Output
@@ -43,23 +47,24 @@ func (c *recordCounter) totalRecords() int64 {
 	return c.recordCount.Load()
 }
 
-// insertIntoChain adds the tap to a chain of links, so that it counts the records before they are encoded. It returns the
-// new links, and the output for the last link.
+// insertIntoChain adds the counter to a chain of steps, so that it sees the records before they are encoded. It returns
+// the new chain, and the output for the last step.
 func (c *recordCounter) insertIntoChain(links []chain.Link) ([]chain.Link, processor.Output) {
 	last := len(links) - 1
 	if !links[last].Encodes {
 		return links, c
 	}
-	links = slices.Clone(links)
+
+	links = slices.Clone(links) // other batches share the chain
 	if last == 0 {
-		links[0].Step = inputCountingEncoder{links[0].Step, c}
+		links[0].Step = inputCountingEncoder{Step: links[0].Step, counter: c}
 	} else {
-		links[last-1].Step = outputCountingStep{links[last-1].Step, c}
+		links[last-1].Step = outputCountingStep{Step: links[last-1].Step, counter: c}
 	}
 	return links, c.Output
 }
 
-// outputCountingStep wraps a step, so that a tap counts the records that the step passes to the next step.
+// outputCountingStep wraps a step, and counts the records that the step passes to the next step.
 type outputCountingStep struct {
 	processor.Step
 	counter *recordCounter
@@ -71,7 +76,7 @@ func (s outputCountingStep) Run(ctx context.Context, a *processor.Attempt, in pr
 	return s.Step.Run(ctx, a, in, s.counter)
 }
 
-// inputCountingEncoder is an encoder that is its stage's only step.
+// inputCountingEncoder wraps an encoder that is its stage's only step, so that no earlier step can do the counting.
 type inputCountingEncoder outputCountingStep
 
 // Run runs the encoder, and counts the rows of its input. Counting the output's lines would be wrong for a format
@@ -80,6 +85,7 @@ func (s inputCountingEncoder) Run(ctx context.Context, a *processor.Attempt, in 
 	if in.Format != pb.Format_FORMAT_ARROW {
 		return outputCountingStep(s).Run(ctx, a, in, out)
 	}
+
 	in.Parts = slices.Clone(in.Parts)
 	for i, part := range in.Parts {
 		in.Parts[i].Records = func(ctx context.Context) processor.Records { return s.counter.countRecords(part.Records(ctx)) }

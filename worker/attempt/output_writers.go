@@ -7,14 +7,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// outputWriter is the output of a stage's last step.
+// outputWriter is the output of a stage's last step. An attempt either finishes it, which stores the output and returns
+// a reference for the outcome, or abandons it. The other writers in this file wrap an outputWriter.
 type outputWriter interface {
 	processor.Output
 	Finish() (*workpb.Output, error)
 	Abandon()
 }
 
-// earlyFinishWriter is a writer that lets a step finish the output before the step returns.
+// earlyFinishWriter lets a stream's step finish the output before the step returns.
 type earlyFinishWriter struct {
 	outputWriter
 	deleteOutput   func(*workpb.Output)
@@ -40,7 +41,7 @@ func (w *earlyFinishWriter) Abandon() {
 	w.deleteOutput(w.finishedOutput)
 }
 
-// rowGroupWriter is a writer that converts records to the pieces of a Parquet file.
+// rowGroupWriter encodes records as Parquet row groups, and writes these to its destination.
 type rowGroupWriter struct {
 	*rowgroups.Writer
 	destination outputWriter
@@ -52,10 +53,10 @@ func newRowGroupWriter(destination outputWriter, lease *workpb.Lease, job *workp
 	if job.GetStage().GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE {
 		options.Threads = min(max(int(lease.GetSlots()), 1), format.MaxThreads)
 	}
-	return rowGroupWriter{rowgroups.NewWriter(destination, options), destination}
+	return rowGroupWriter{Writer: rowgroups.NewWriter(destination, options), destination: destination}
 }
 
-// Finish writes the last pieces, and returns the complete output.
+// Finish writes the last row groups, and returns the complete output.
 func (w rowGroupWriter) Finish() (*workpb.Output, error) {
 	if err := w.Close(); err != nil {
 		w.destination.Abandon()

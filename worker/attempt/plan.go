@@ -13,12 +13,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func (r *Runner) runPlanLease(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files) (*workpb.Plan, error) {
+// runPlanLease plans a job, and returns the plan in a form that can be sent to the coordinator.
+func (r *Runner) runPlanLease(
+	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files,
+) (*workpb.Plan, error) {
 	plan, err := r.PlanJob(ctx, job, files, int(lease.GetFleetSlots()))
-	if err == nil {
-		err = r.offloadFileList(ctx, lease, job, plan)
-	}
 	if err != nil {
+		return nil, err
+	}
+	if err := r.offloadFileList(ctx, lease, job, plan); err != nil {
 		return nil, err
 	}
 	return plan, versionAndCheckPlan(plan)
@@ -37,25 +40,30 @@ func versionAndCheckPlan(plan *workpb.Plan) error {
 // maxPlanBytes limits a plan, in bytes, so that it fits into a message of 64 MiB.
 const maxPlanBytes = 60 << 20
 
-// checkPlanIsSendable refuses a plan that can't be sent in a gRPC message. Such a plan would break every session that tried
-// to send it.
+// checkPlanIsSendable refuses a plan that can't be sent in a gRPC message. Such a plan would break every session that
+// tried to send it.
 func checkPlanIsSendable(plan *workpb.Plan) error {
 	encoded, err := proto.Marshal(plan)
 	if err != nil {
 		return processor.Fatal("the plan contains a name that is not UTF-8, such as a column name: %v", err)
 	}
 	if len(encoded) > maxPlanBytes {
+		fileCount := max(len(plan.GetFragments()), int(plan.GetFileList().GetFiles()))
 		return processor.Fatal("the plan is too large, with %d bytes for %d files (at most %d bytes): "+
-			"give the files in several jobs, or join small ones", len(encoded), max(len(plan.GetFragments()), int(plan.GetFileList().GetFiles())), maxPlanBytes)
+			"give the files in several jobs, or join small ones", len(encoded), fileCount, maxPlanBytes)
 	}
 	return nil
 }
 
-// NewTrialAttempt returns a single-slot attempt with which the planner can try out a step. The first bad record fails the
-// attempt.
+// NewTrialAttempt returns a single-slot attempt with which the planner can try out a step. The first bad record fails
+// the attempt.
 func (r *Runner) NewTrialAttempt(job *workpb.JobContext) *processor.Attempt {
 	return &processor.Attempt{
-		JobID: job.GetJobId(), TimeZone: job.GetSpec().GetTimeZone(), Threads: 1, MemoryBytes: r.usableMemoryBytes(job) / int64(r.Slots),
-		Read: func(int64, int64) {}, Skip: func(bad *processor.BadRecord) error { return errors.New(bad.Reason) },
+		JobID:       job.GetJobId(),
+		TimeZone:    job.GetSpec().GetTimeZone(),
+		Threads:     1,
+		MemoryBytes: r.usableMemoryBytes(job) / int64(r.Slots),
+		Read:        func(int64, int64) {},
+		Skip:        func(bad *processor.BadRecord) error { return errors.New(bad.Reason) },
 	}
 }

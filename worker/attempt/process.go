@@ -1,7 +1,6 @@
 package attempt
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"path"
@@ -21,6 +20,13 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
+// This file runs an ordinary batch. runProcessLease goes through these steps:
+//
+//  1. It acquires the stage's chain of steps, which the batches of a stage share.
+//  2. It opens the input, which consists of splits of the job's source or of the outputs of earlier, upstream stages.
+//  3. It creates the output, under a name that includes the lease's fence, so that attempts never overwrite each other.
+//  4. It runs the steps, and then either finishes the output or abandons it.
+
 // runProcessLease runs the steps of a stage over the lease's input.
 func (r *Runner) runProcessLease(
 	ctx context.Context,
@@ -32,11 +38,13 @@ func (r *Runner) runProcessLease(
 ) error {
 	outcome.InputName = protocol.Clip(formatInputName(lease.GetSplits(), redactedFileName), protocol.MaxProgressBytes)
 	progress.setInputName(outcome.InputName)
+
 	stage, err := r.acquireStage(lease, job)
 	if err != nil {
 		return err
 	}
 	defer r.stageCache.release(stage)
+
 	reads, err := r.openUpstreamReads(ctx, lease, job, &stage.upstreamReader)
 	if err != nil {
 		return err
@@ -45,55 +53,84 @@ func (r *Runner) runProcessLease(
 	if err != nil {
 		return err
 	}
+
 	name := output.Name(lease.GetRange(), lease.GetFence())
 	out, err := r.createOutputWriter(ctx, name, lease, job)
 	if errors.Is(err, processor.ErrNothingToDo) {
 		out.Abandon()
 		return nil
-	} else if err != nil {
+	}
+	if err != nil {
 		return err
 	}
-	if noter, is := out.(sink.Noter); is {
+	if noter, ok := out.(sink.Noter); ok {
 		noter.OnNote(progress.addNote)
 	}
 	if job.GetStage().GetPieces() {
 		out = newRowGroupWriter(out, lease, job)
 	}
+
 	b := &batchRun{
 		runner: r, lease: lease, job: job, progress: progress, outcome: outcome,
-		outputCounter: recordCounter{Output: out}, deadLetters: deadLetterWriter{ctx: ctx, store: r.Store, lease: lease}, widenings: newWideningCollector(lease, job),
+		outputCounter: recordCounter{Output: out},
+		deadLetters:   deadLetterWriter{ctx: ctx, store: r.Store, lease: lease},
+		widenings:     newWideningCollector(lease, job),
 	}
 	defer b.removeTempDir()
 	if job.GetStage().GetExports() {
 		b.outputCounter.Output = format.Export(out)
 	}
 	sourceReader := stage.sourceReader
-	if files != nil {
+	if files != nil { // the shared reader can't read uploads
 		sourceReader = r.newSourceReader(job, files)
 	}
 	sourceReader = sourceReader.WithNotes(b.handleSourceNote)
+
 	links, lastOutput := b.outputCounter.insertIntoChain(stage.stepChain)
 	b.initStepAttempt(files, reads)
-	if w, ok := out.(*exchange.Writer); ok && job.GetStage().GetOutput() == workpb.OutputKind_OUTPUT_KIND_KEYED {
-		b.configureShuffleWriter(w)
-	}
-	b.stepAttempt.Output, _ = out.(processor.NamedOutput)
-	if b.stepAttempt.Output == nil {
-		b.stepAttempt.Output = sink.Preview(ctx, r.DataRoots, job, lease.GetSplits(), out)
-	}
-	if job.GetStage().GetCut().GetSerial() {
-		early := &earlyFinishWriter{outputWriter: out, deleteOutput: func(o *workpb.Output) { exchange.Drop(ctx, r.Store, o) }}
-		out = early
-		b.stepAttempt.FinishOutput = early.finishEarly
-	}
+	out = b.attachOutput(ctx, out)
 	in := firstStepInput(sourceReader, lease, job, reads)
 	in.Values = values
+
 	if job.GetStage().GetCalls() != nil && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS {
-		err = (&callBatchRun{batchRun: b, sourceReader: sourceReader}).runCallSteps(ctx, &stage.instantFailureStreak, links, in, lastOutput)
+		callBatch := &callBatchRun{batchRun: b, sourceReader: sourceReader}
+		err = callBatch.runCallSteps(ctx, &stage.instantFailureStreak, links, in, lastOutput)
 	} else {
 		err = b.runSteps(ctx, links, in, lastOutput)
 	}
-	return b.finish(ctx, cmp.Or(b.widenings.restartError(), err), out, name, links[len(links)-1].Headed)
+	// If the job has to restart with wider column types, any other error is moot.
+	if restartErr := b.widenings.restartError(); restartErr != nil {
+		err = restartErr
+	}
+	if err != nil {
+		b.abandon(out)
+		return err
+	}
+
+	hasHeader := links[len(links)-1].Headed
+	return b.finish(ctx, out, name, hasHeader)
+}
+
+// attachOutput completes b.stepAttempt, which must be initialized, with the fields that depend on the output. It
+// returns the writer to finish or abandon in place of out.
+func (b *batchRun) attachOutput(ctx context.Context, out outputWriter) outputWriter {
+	stage := b.job.GetStage()
+	if w, ok := out.(*exchange.Writer); ok && stage.GetOutput() == workpb.OutputKind_OUTPUT_KIND_KEYED {
+		b.configureShuffleWriter(w)
+	}
+
+	if named, ok := out.(processor.NamedOutput); ok {
+		b.stepAttempt.Output = named
+	} else {
+		b.stepAttempt.Output = sink.Preview(ctx, b.runner.DataRoots, b.job, b.lease.GetSplits(), out)
+	}
+
+	if isStream := stage.GetCut().GetSerial(); isStream {
+		early := &earlyFinishWriter{outputWriter: out, deleteOutput: func(o *workpb.Output) { exchange.Drop(ctx, b.runner.Store, o) }}
+		b.stepAttempt.FinishOutput = early.finishEarly
+		return early
+	}
+	return out
 }
 
 // An attempt sorts its output in 1/sortMemoryDivisor of its memory.
@@ -110,18 +147,26 @@ func (b *batchRun) configureShuffleWriter(w *exchange.Writer) {
 	})
 }
 
-// finish ends a batch whose steps have returned. It runs all checks before it finishes the output, because a
+// abandon discards the batch's output and its dead letters.
+func (b *batchRun) abandon(out outputWriter) {
+	out.Abandon()
+	b.deadLetters.abandon()
+}
+
+// finish ends a batch whose steps have succeeded. It runs all checks before it finishes the output, because a
 // finished output may be visible at once.
-func (b *batchRun) finish(ctx context.Context, err error, out outputWriter, name string, hasHeader bool) error {
-	if err == nil {
-		planner.CheckLaterTables(ctx, b.job.GetStage(), b.stepAttempt.Position == 0, b.runner.DataRoots, b.progress.addNote)
-		err = b.progress.checkBadRecordLimit(b.lease.GetDeadLetterBudget())
-	}
-	if err != nil || b.hasStoppedAtFirstRecord() {
-		out.Abandon()
-		b.deadLetters.abandon()
+func (b *batchRun) finish(ctx context.Context, out outputWriter, name string, hasHeader bool) error {
+	isFirstBatch := b.stepAttempt.Position == 0
+	planner.CheckLaterTables(ctx, b.job.GetStage(), isFirstBatch, b.runner.DataRoots, b.progress.addNote)
+	if err := b.progress.checkBadRecordLimit(b.lease.GetDeadLetterBudget()); err != nil {
+		b.abandon(out)
 		return err
 	}
+	if b.hasStoppedAtFirstRecord() {
+		b.abandon(out)
+		return nil
+	}
+
 	if err := b.finishOutput(ctx, out, name); err != nil {
 		return err
 	}
@@ -133,11 +178,13 @@ func (b *batchRun) finish(ctx context.Context, err error, out outputWriter, name
 func (b *batchRun) finishOutput(ctx context.Context, out outputWriter, name string) (err error) {
 	_, writeSpan := telemetry.StartChildSpan(ctx, "write")
 	defer writeSpan.End()
+
 	b.outcome.DeadLetters, err = b.deadLetters.finish()
 	if err != nil {
 		out.Abandon()
 		return err
 	}
+
 	if b.job.GetStage().GetReplans() || b.hadNothingToDo {
 		out.Abandon()
 	} else {
@@ -149,7 +196,7 @@ func (b *batchRun) finishOutput(ctx context.Context, out outputWriter, name stri
 	return exchange.Spill(ctx, b.runner.Store, name, b.outcome.GetOutput())
 }
 
-// setOutputCounters sets the outcome's counters. If headed is true, the output's first line is a header.
+// setOutputCounters sets the outcome's counters. If hasHeader is true, the output's first line is a header.
 func (b *batchRun) setOutputCounters(out outputWriter, hasHeader bool) {
 	outcome := b.outcome
 	progress := b.progress
@@ -160,6 +207,7 @@ func (b *batchRun) setOutputCounters(out outputWriter, hasHeader bool) {
 	if outcome.Output != nil {
 		outcome.Output.Records = records
 	}
+
 	outcome.Counters = &pb.Counters{RecordsOut: records, BytesOut: outcome.GetOutput().GetBytes(), RecordsRepeated: b.repeatedRecordCount}
 	if staged, ok := out.(folderOutput); ok {
 		outcome.Counters.FilesOut = int64(staged.Files())
@@ -167,6 +215,8 @@ func (b *batchRun) setOutputCounters(out outputWriter, hasHeader bool) {
 			progress.addNote(n)
 		}
 	}
+
+	// A stream delivers its results to its sink rather than to the batch's output.
 	if b.job.GetStage().GetCut().GetSerial() {
 		outcome.Counters = &pb.Counters{
 			RecordsOut: progress.sinkRecords.Load(),
@@ -182,6 +232,7 @@ type folderOutput interface {
 	Misnamed() *pb.Note
 }
 
+// createOutputWriter returns a writer that stages files for the job's sink, or else one for an intermediate output.
 func (r *Runner) createOutputWriter(ctx context.Context, name string, lease *workpb.Lease, job *workpb.JobContext) (outputWriter, error) {
 	if kind := job.GetStage().GetOutput(); kind != workpb.OutputKind_OUTPUT_KIND_FILES {
 		w := exchange.Create(ctx, r.outputStore(ctx), name, kind)
@@ -189,6 +240,7 @@ func (r *Runner) createOutputWriter(ctx context.Context, name string, lease *wor
 		w.IsQueued = job.GetStage().GetFeeds()
 		return w, nil
 	}
+
 	staging := r.connectorEnv().Staging(job)
 	if staging == nil {
 		return nil, processor.Fatal("the plan writes to a folder or a table, and the job has none")
@@ -202,6 +254,8 @@ func firstStepInput(sourceReader *source.Reader, lease *workpb.Lease, job *workp
 	if len(lease.GetSplits()) > 0 {
 		return in
 	}
+
+	// The batch reads the outputs of earlier stages, so the source's settings don't apply.
 	in.Format = upstreamOutputFormat(lease, job)
 	in.Csv = nil
 	in.Columns = nil

@@ -19,7 +19,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// ProgressTracker is the progress of a running attempt. Its zero value is ready.
+// ProgressTracker collects the progress of a running attempt. The attempt's steps update it through the callbacks in
+// processor.Attempt, while another goroutine calls Snapshot to report to the coordinator. When the attempt ends, the
+// same counts go into its outcome. The zero value is ready to use.
 type ProgressTracker struct {
 	// OnUrgentProgress is called when a stream wants more slots than before, or when a batch gives up the rest of its
 	// range. It may be nil.
@@ -37,49 +39,60 @@ type ProgressTracker struct {
 	callTracker   atomic.Pointer[processor.Calls]   // nil unless the stage makes calls
 	estimator     atomic.Pointer[progressEstimator] // estimates the batch's progress; may be nil
 
-	mu                sync.Mutex
-	inputName         string // the name of the batch's input, for display
-	statusText        string
-	lastStreamStatus  *pb.StreamStatus
-	customCounters    map[string]int64
-	notes             []*pb.Note
-	badRecordSamples  []*pb.BadRecord
-	badRecordCount    int64
-	firstFailedCall   *pb.PythonCall // the failed call of bad[0]; nil if it had none
-	firstFailureTrace string         // the stack trace of that call
+	mu               sync.Mutex
+	inputName        string // the name of the batch's input, for display
+	statusText       string
+	lastStreamStatus *pb.StreamStatus
+	customCounters   map[string]int64
+	notes            []*pb.Note
 
-	exemptBadRecordCount int64 // the bad records that are failed invocations and don't count against the limit
+	// These fields enforce the limit on bad records; see progress_bad_records.go.
+	badRecordSamples     []*pb.BadRecord
+	badRecordCount       int64
+	firstFailedCall      *pb.PythonCall // the failed call of the first bad record; nil if it had none
+	firstFailureTrace    string         // the stack trace of that call
+	exemptBadRecordCount int64          // the bad records that are failed invocations and don't count against the limit
 	// jobAllowsBadRecords means that the job has --max-bad. Other batches may have used up that allowance already.
 	jobAllowsBadRecords bool
 
-	streamStatusAt time.Time // when the field stream was last set
-
-	programsByPID map[int]*pb.RunningProgram // by process ID
+	streamStatusAt time.Time // when lastStreamStatus was set
+	programsByPID  map[int]*pb.RunningProgram
 }
 
 // Snapshot returns the attempt's progress.
 func (p *ProgressTracker) Snapshot(fence *workpb.Fence) *workpb.Progress {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	slow := protocol.Clip(p.callTracker.Load().Report().SlowRecord, protocol.MaxProgressBytes)
+
+	slowRecord := protocol.Clip(p.callTracker.Load().Report().SlowRecord, protocol.MaxProgressBytes)
 	records := p.recordsRead.Load()
 	bytes := p.bytesRead.Load()
 	var programs []*pb.RunningProgram
 	for _, pid := range slices.Sorted(maps.Keys(p.programsByPID)) {
 		programs = append(programs, p.programsByPID[pid])
 	}
+
 	return &workpb.Progress{
-		Fence: fence, Records: records, Bytes: bytes, FractionDone: p.estimator.Load().updateFractionDone(records, bytes),
-		Status: p.statusText, SlowRecord: slow, Stream: p.currentStreamStatus(), InputName: p.inputName, CurrentCall: p.callTracker.Load().Running(),
-		Programs: protocol.ClipPrograms(programs), ReturnedFrom: p.ReturnedFromPosition(), LinkWait: p.linkWaitProto(),
+		Fence:        fence,
+		Records:      records,
+		Bytes:        bytes,
+		FractionDone: p.estimator.Load().updateFractionDone(records, bytes),
+		Status:       p.statusText,
+		SlowRecord:   slowRecord,
+		Stream:       p.currentStreamStatus(),
+		InputName:    p.inputName,
+		CurrentCall:  p.callTracker.Load().Running(),
+		Programs:     protocol.ClipPrograms(programs),
+		ReturnedFrom: p.ReturnedFromPosition(),
+		LinkWait:     p.linkWaitProto(),
 	}
 }
 
-// ReturnedFromPosition returns the position from which the attempt has given up the rest of its range. It returns 0 if the
-// attempt keeps its whole range.
+// ReturnedFromPosition returns the position from which the attempt has given up the rest of its range. It returns 0 if
+// the attempt keeps its whole range.
 func (p *ProgressTracker) ReturnedFromPosition() int64 { return p.returnedFromPosition.Load() }
 
-// RecordEarlyStop is called with an attempt's outcome. If the attempt has stopped early, Ended marks the rest of its range
+// RecordEarlyStop is called with an attempt's outcome. If the attempt has stopped early, it marks the rest of its range
 // as given up. This matters after a failover: the old leader may have granted these positions to other leases, and
 // the new leader would otherwise drop those leases.
 func (p *ProgressTracker) RecordEarlyStop(o *workpb.Outcome) {
@@ -105,6 +118,7 @@ func (p *ProgressTracker) setStatus(text string) {
 	p.statusText = protocol.Clip(text, protocol.MaxProgressBytes)
 }
 
+// setRunningProgram records what a process is running. A nil program removes the entry.
 func (p *ProgressTracker) setRunningProgram(pid int, program *pb.RunningProgram) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -112,6 +126,7 @@ func (p *ProgressTracker) setRunningProgram(pid int, program *pb.RunningProgram)
 		delete(p.programsByPID, pid)
 		return
 	}
+
 	if p.programsByPID == nil {
 		p.programsByPID = map[int]*pb.RunningProgram{}
 	}
@@ -131,17 +146,18 @@ func (p *ProgressTracker) setStreamStatus(status *pb.StreamStatus) {
 	p.lastStreamStatus = status
 	p.streamStatusAt = time.Now()
 	p.mu.Unlock()
+
 	if wantsMoreSlots && p.OnUrgentProgress != nil {
 		p.OnUrgentProgress()
 	}
 }
 
-// driverStallThreshold is how long a stream's driver may go without updating its status. After that, the driver counts as
-// blocked, for example by a sink that hangs.
+// driverStallThreshold is how long a stream's driver may go without updating its status. After that, the driver counts
+// as blocked, for example by a sink that hangs.
 const driverStallThreshold = 5 * time.Second
 
-// currentStreamStatus returns the driver's last status, or nil. If the driver is blocked, the time for which it has been
-// blocked is added to the lag.
+// currentStreamStatus returns the driver's last status, or nil. If the driver is blocked, the time for which it has
+// been blocked is added to the lag. The caller must hold p.mu.
 func (p *ProgressTracker) currentStreamStatus() *pb.StreamStatus {
 	age := time.Since(p.streamStatusAt)
 	if p.lastStreamStatus == nil || age < driverStallThreshold {
@@ -174,6 +190,7 @@ func (p *ProgressTracker) fillCounters(c *pb.Counters) *pb.Counters {
 	if c == nil {
 		c = &pb.Counters{}
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	c.RecordsIn = p.recordsRead.Load()

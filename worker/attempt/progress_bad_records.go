@@ -11,26 +11,36 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// countBadRecord counts a bad record, and returns a failure if the lease's limit is exceeded. Unless atOnce is set, it
-// delays this failure until it has collected protocol.MaxBadRecords records, so that the user sees several at a
-// time.
+// A step skips a record that it can't process, provided that the job's --max-bad allows it. Each lease carries the
+// number of records that its batch may still skip, as its dead-letter budget. This file counts an attempt's bad
+// records against that budget, and keeps the first few as samples for the user.
+
+// countBadRecord counts a bad record, and returns a failure if the lease's budget is exceeded. Unless failImmediately
+// is set, it delays this failure until it has collected protocol.MaxBadRecords samples, so that the user sees several
+// at a time. If the batch ends first, checkBadRecordLimit reports the failure.
 func (p *ProgressTracker) countBadRecord(bad *pb.BadRecord, lease *workpb.Lease, failImmediately bool) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	p.badRecordCount++
 	if len(p.badRecordSamples) < protocol.MaxBadRecords {
 		p.badRecordSamples = append(p.badRecordSamples, bad)
 	}
 	if bad.GetFailedInvocation() && lease.GetExemptsFailedInvocations() {
 		p.exemptBadRecordCount++
-	} else if limit := lease.GetDeadLetterBudget(); uint64(p.badRecordCount) > limit && (failImmediately || p.badRecordCount >= protocol.MaxBadRecords) {
+		return nil
+	}
+
+	limit := lease.GetDeadLetterBudget()
+	hasEnoughSamples := p.badRecordCount >= protocol.MaxBadRecords
+	if uint64(p.badRecordCount) > limit && (failImmediately || hasEnoughSamples) {
 		return p.badRecordLimitError(limit)
 	}
 	return nil
 }
 
-// recordFirstFailedCall saves the failed call and the stack trace of the batch's first bad record. Call it before skip
-// counts the record.
+// recordFirstFailedCall saves the failed call and the stack trace of the batch's first bad record. Call it before
+// countBadRecord.
 func (p *ProgressTracker) recordFirstFailedCall(bad *processor.BadRecord) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -50,25 +60,32 @@ func (p *ProgressTracker) checkBadRecordLimit(limit uint64) error {
 	return nil
 }
 
+// badRecordLimitError returns the failure for a batch with too many bad records. The caller must hold p.mu.
 func (p *ProgressTracker) badRecordLimitError(limit uint64) error {
-	place := format.Where(p.badRecordSamples[0].GetFile(), p.badRecordSamples[0].GetOffset())
-	reason := p.badRecordSamples[0].GetReason()
-	failure := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.BadRecord.New("place", place, "reason", reason))
-	if limit > 0 || p.jobAllowsBadRecords {
+	first := p.badRecordSamples[0]
+	place := format.Where(first.GetFile(), first.GetOffset())
+	reason := first.GetReason()
+
+	var failure *processor.Failure
+	switch {
+	case limit > 0 || p.jobAllowsBadRecords:
 		records := fmt.Sprint(p.badRecordCount, " are")
-		allowed := fmt.Sprint("only ", limit, " more")
 		if p.badRecordCount == 1 {
 			records = "1 is"
 		}
+		allowed := fmt.Sprint("only ", limit, " more")
 		if limit == 0 {
 			allowed = "no more"
 		}
 		cause := note.TooManyBad.New("records", records, "allowed", allowed)
 		failure = processor.Fatal("a bad record%s: %s; %s", place, reason, cause.GetText())
 		failure.Detail.Notes = []*pb.Note{cause}
-	} else if note.BlamesMemory(reason) {
+	case note.BlamesMemory(reason):
 		failure = processor.Fatal("a record failed%s: %s", place, reason)
+	default:
+		failure = processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.BadRecord.New("place", place, "reason", reason))
 	}
+
 	failure.Detail.BadRecords = p.badRecordSamples
 	failure.Detail.Call = p.firstFailedCall
 	failure.Detail.Detail = p.firstFailureTrace
@@ -82,5 +99,6 @@ func (p *ProgressTracker) skippedRecordsSummary() *pb.Failure {
 	if p.badRecordCount == 0 {
 		return nil
 	}
-	return &pb.Failure{Message: fmt.Sprintf("%d bad records were skipped", p.badRecordCount), ExitStatus: -1, BadRecords: p.badRecordSamples}
+	message := fmt.Sprintf("%d bad records were skipped", p.badRecordCount)
+	return &pb.Failure{Message: message, ExitStatus: -1, BadRecords: p.badRecordSamples}
 }

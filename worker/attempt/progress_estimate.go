@@ -21,11 +21,11 @@ const (
 
 // progressEstimator estimates what fraction of a batch is done.
 type progressEstimator struct {
-	// The size of the input. rows is the number of records, if known. plain is the size of the uncompressed files
-	// in bytes, and packed is the size of the compressed files.
-	totalRows, uncompressedBytes, compressedBytes int64
-	compressedBytesRead                           atomic.Int64 // the bytes read so far from the compressed files
-	readAheadBytes                                int64        // bytes that may be read but not yet processed; see readAheadBytes
+	totalRows           int64        // the number of input records, or 0 if it is unknown
+	uncompressedBytes   int64        // the size of the input files that are not compressed
+	compressedBytes     int64        // the size of the input files that are compressed
+	compressedBytesRead atomic.Int64 // the bytes read so far from the compressed files
+	readAheadBytes      int64        // the bytes that may have been read but not yet processed
 	// recordsWritten counts the output records if the step is a query over the whole input. Otherwise it is nil.
 	recordsWritten *atomic.Int64
 
@@ -34,14 +34,15 @@ type progressEstimator struct {
 	highestFraction float64
 }
 
-// addProgressEstimator adds a gauge that estimates a batch's progress, if the coordinator can't infer the progress from the
-// bytes read. This applies to a stage's only batch, and to a batch of whole compressed files. It returns the
-// context for the steps.
+// addProgressEstimator starts estimating a batch's progress, if the coordinator can't infer the progress from the bytes
+// read. This applies to a stage's only batch, and to a batch of whole compressed files. It returns the context for the
+// steps.
 func (b *batchRun) addProgressEstimator(ctx context.Context, in processor.Input) context.Context {
 	isWholeCompressedFile := func(p processor.Part) bool { return p.Compressed && p.Whole && b.job.GetStage().GetCalls() == nil }
 	if !b.stepAttempt.OnlyBatch && !slices.ContainsFunc(in.Parts, isWholeCompressedFile) {
 		return ctx
 	}
+
 	estimator := &progressEstimator{}
 	stage := b.job.GetStage()
 	for _, p := range in.Parts {
@@ -52,13 +53,16 @@ func (b *batchRun) addProgressEstimator(ctx context.Context, in processor.Input)
 			estimator.uncompressedBytes += p.Bytes
 		}
 	}
+
 	if stage.GetCalls() == nil {
 		estimator.readAheadBytes = readAheadBytes
 	}
-	if b.stepAttempt.OnlyBatch && slices.ContainsFunc(stage.GetSteps(), func(s *workpb.Step) bool { return s.GetSql() != nil }) {
+	isQuery := func(step *workpb.Step) bool { return step.GetSql() != nil }
+	if b.stepAttempt.OnlyBatch && slices.ContainsFunc(stage.GetSteps(), isQuery) {
 		estimator.recordsWritten = &b.outputCounter.recordCount
 		estimator.readAheadBytes = 0
 	}
+
 	b.stepAttempt.Track = estimator.setStepEstimate
 	b.progress.estimator.Store(estimator)
 	return source.CountStored(ctx, &estimator.compressedBytesRead)
@@ -70,14 +74,15 @@ func (e *progressEstimator) setStepEstimate(estimate func() float64) {
 	e.stepEstimate = estimate
 }
 
-// updateFractionDone estimates what fraction of the batch is done, from the records and bytes that were read. The estimate
-// never decreases. A nil gauge returns 0.
+// updateFractionDone estimates what fraction of the batch is done, from the records and bytes that were read. The
+// estimate never decreases. A nil estimator returns 0.
 func (e *progressEstimator) updateFractionDone(records, bytes int64) float32 {
 	if e == nil {
 		return 0
 	}
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	fraction := e.fractionRead(records, bytes)
 	if e.stepEstimate != nil {
 		fraction = e.stepEstimate()
@@ -86,8 +91,10 @@ func (e *progressEstimator) updateFractionDone(records, bytes int64) float32 {
 	// Take the output into account too, because a window function or a sort does about half of its work after the
 	// last read.
 	if e.recordsWritten != nil {
-		fraction *= (1 + clampedRatio(e.recordsWritten.Load(), float64(records))) / 2
+		fractionWritten := clampedRatio(e.recordsWritten.Load(), float64(records))
+		fraction *= (1 + fractionWritten) / 2
 	}
+
 	e.highestFraction = min(max(e.highestFraction, fraction), maxProgressFraction)
 	return float32(e.highestFraction)
 }

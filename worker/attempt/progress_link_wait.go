@@ -7,6 +7,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// linkToProto translates the kinds of network link for which an attempt can wait. The coordinator uses these waits to
+// explain why a job is slow.
 var linkToProto = map[linkwait.Link]workpb.Link{
 	linkwait.Coordinator: workpb.Link_LINK_COORDINATOR,
 	linkwait.Store:       workpb.Link_LINK_STORE,

@@ -10,27 +10,37 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// recordFinder splits a failed batch, and lists the records that can be dead-lettered. source.Reader is the
-// implementation for files.
+// recordFinder locates the records of a failed batch, for the bisect and dead-letter leases in bad_records.go. There is
+// one implementation for each kind of input, and the one for files is source.Reader.
 type recordFinder interface {
+	// Bisect returns the positions at which the batch can be split, counted from its start. There are none if the batch
+	// is indivisible. bad is the record that the failure blames, and may be nil.
 	Bisect(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error)
+	// Each calls f for each record of the batch, truncated to maxRecordBytes.
 	Each(ctx context.Context, splits []*workpb.Split, maxRecordBytes int, f func(source.Record) error) error
 }
 
-func (r *Runner) newRecordFinder(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files) (recordFinder, error) {
-	if values, err := r.loadIncrementalValues(ctx, lease, job); values != nil || err != nil {
-		return valueRecordFinder(values), err
+// newRecordFinder returns the recordFinder that suits the lease's input.
+func (r *Runner) newRecordFinder(
+	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files,
+) (recordFinder, error) {
+	values, err := r.loadIncrementalValues(ctx, lease, job)
+	if err != nil {
+		return nil, err
 	}
-	if isCutByUpstreamRecords(job) {
-		return upstreamRecordFinder{r.upstreamRecordsInRange(ctx, lease)}, nil
-	}
-	if isForChangedInput(lease) {
+
+	switch {
+	case values != nil:
+		return valueRecordFinder(values), nil
+	case isCutByUpstreamRecords(job):
+		return upstreamRecordFinder{Read: r.upstreamRecordsInRange(ctx, lease)}, nil
+	case isForChangedInput(lease):
 		return changedFileFinder{}, nil
-	}
-	if hasOutputFilePerInput(job) || isForFailedFileInvocation(lease, job) {
+	case hasOutputFilePerInput(job), isForFailedFileInvocation(lease, job):
 		return r.newSourceReader(job, files).OfFiles(), nil
+	default:
+		return r.newSourceReader(job, files), nil
 	}
-	return r.newSourceReader(job, files), nil
 }
 
 // upstreamRecordFinder is the recordFinder for a batch whose records come from earlier stages.
@@ -51,7 +61,7 @@ func midpointCut(records int64) (cuts []int64) {
 // Each calls f for each record. These records have no file.
 func (s upstreamRecordFinder) Each(ctx context.Context, _ []*workpb.Split, maxRecordBytes int, f func(source.Record) error) error {
 	return source.EachRow(ctx, s.Parts[0], maxRecordBytes, func(record source.Record) error {
-		record.Offset = -1
+		record.Offset = -1 // unknown
 		return f(record)
 	})
 }

@@ -23,16 +23,18 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
-// Runner runs attempts. It is safe for use by several goroutines.
+// Runner runs a worker's attempts, and caches what the attempts of a job share until CleanUpJob is called. It is safe
+// for use by several goroutines.
 type Runner struct {
 	Config
 	RecordOffsetShift int64 // added to the offsets of records in a replay; see source.Options
-	stageCache        stageCache
-	recordStarts      source.Starts
-	inputSpool        source.Spool
-	fileListReader    *filelist.Reader
-	overflowReader    *overflow.Reader
-	newValuesByJob    sync.Map // *incrementalValueCache, by the job's number
+
+	stageCache     stageCache
+	recordStarts   source.Starts
+	inputSpool     source.Spool
+	fileListReader *filelist.Reader
+	overflowReader *overflow.Reader
+	newValuesByJob sync.Map // *incrementalValueCache, by the job's number
 }
 
 // Config configures a Runner.
@@ -43,16 +45,18 @@ type Config struct {
 	Slots int
 	// MemoryBytes is the total memory that all slots share.
 	MemoryBytes int64
+
 	// Store holds the outputs that are too large for an outcome.
 	Store store.Store
 	// ShuffleServer keeps and fetches the outputs that stay on workers. It may be nil.
 	ShuffleServer *shuffle.Server
 	// TempFolder is the folder for temporary files.
 	TempFolder *temp.Folder
-	// MaxCopyBytes limits the size of each input file that is copied into Temp; 0 means no limit.
+	// MaxCopyBytes limits the size of each input file that is copied into TempFolder; 0 means no limit.
 	MaxCopyBytes int64
-	// MaxSpillBytes limits the size of the rows that one attempt's shuffle spills into Temp; 0 means no limit.
+	// MaxSpillBytes limits the size of the rows that one attempt's shuffle spills into TempFolder; 0 means no limit.
 	MaxSpillBytes int64
+
 	// DataRoots are the folders whose files jobs may read and write. Nil allows all folders.
 	DataRoots *roots.Roots
 	// JobLogs keeps the programs' messages. It may be nil.
@@ -65,6 +69,7 @@ type Config struct {
 	AcceptsEditedFiles bool
 	// Uploads reads the files that clients have uploaded. Nil means that there are no uploads.
 	Uploads *uploads.Uploads
+
 	// VerifyLease refuses a lease whose plan does not match its job; nil trusts every plan.
 	VerifyLease func(context.Context, *workpb.Lease, *workpb.JobContext) error
 	// AwaitRatePermit waits until the rate of a job's step allows one more call; nil ignores rates.
@@ -81,9 +86,11 @@ type PlanFunc func(ctx context.Context, job *workpb.JobContext, files *uploads.F
 // NewRunner makes a runner.
 func NewRunner(config Config) *Runner {
 	return &Runner{
-		Config: config, stageCache: stageCache{openStages: map[stageKey]*cachedStage{}, jobByClosingStage: map[*cachedStage]uint64{}},
+		Config:         config,
+		stageCache:     stageCache{openStages: map[stageKey]*cachedStage{}, jobByClosingStage: map[*cachedStage]uint64{}},
 		inputSpool:     source.Spool{Temp: config.TempFolder, MaxBytes: config.MaxCopyBytes},
-		fileListReader: filelist.NewReader(config.Store), overflowReader: overflow.NewReader(config.Store),
+		fileListReader: filelist.NewReader(config.Store),
+		overflowReader: overflow.NewReader(config.Store),
 	}
 }
 
@@ -99,8 +106,8 @@ func (r *Runner) CloseJobSteps(job uint64) error {
 	return r.stageCache.closeMatching(func(key stageKey, _ *cachedStage) bool { return key.job == job })
 }
 
-// CleanUpJob removes an ended job's cached data and uncommitted output files. The caller must call CloseJobSteps first, and
-// must pass all contexts of the job, because each retry has its own files.
+// CleanUpJob removes an ended job's cached data and uncommitted output files. The caller must call CloseJobSteps first,
+// and must pass all contexts of the job, because each retry has its own files.
 func (r *Runner) CleanUpJob(job uint64, contexts ...*workpb.JobContext) error {
 	r.recordStarts.Forget(job)
 	r.inputSpool.Forget(job)
@@ -110,11 +117,13 @@ func (r *Runner) CleanUpJob(job uint64, contexts ...*workpb.JobContext) error {
 		r.ShuffleServer.EndJob(job)
 	}
 	err := r.Uploads.End(job)
+
 	// A host of `run --ssh` leaves the output files alone. The user's machine decides whether a later run needs
 	// them.
 	if r.DataRoots.Origin() != nil {
 		return err
 	}
+
 	contextByRetry := map[uint32]*workpb.JobContext{}
 	for _, c := range contexts {
 		// Prefer a context that has a stage. Such a context includes the plan, which names the folder of an output
@@ -123,10 +132,11 @@ func (r *Runner) CleanUpJob(job uint64, contexts ...*workpb.JobContext) error {
 			contextByRetry[c.GetRetryNumber()] = c
 		}
 	}
+
 	for _, c := range contextByRetry {
-		// Ignore the error for a job that never got past planning. Such a job has usually failed with the same
-		// error.
-		if discardErr := r.connectorEnv().Discard(context.Background(), c); len(contexts) > 1 || c.GetStage() != nil {
+		discardErr := r.connectorEnv().Discard(context.Background(), c)
+		// A job that never got past planning has usually failed with this same error, so don't report it again.
+		if wasPlanned := len(contexts) > 1 || c.GetStage() != nil; wasPlanned {
 			err = errors.Join(err, discardErr)
 		}
 	}
@@ -143,9 +153,10 @@ func (r *Runner) usableMemoryBytes(job *workpb.JobContext) int64 {
 
 func (r *Runner) newSourceReader(job *workpb.JobContext, files *uploads.Files) *source.Reader {
 	src, plan := protocol.Scanned(job)
-	return source.NewReader(src, plan, r.connectorEnv().Reading(src, source.Options{
-		Roots: r.DataRoots, Uploads: files, Starts: &r.recordStarts, Spool: &r.inputSpool, MaxCopyBytes: r.MaxCopyBytes,
-		TempDir: r.TempFolder.Path(), Job: job.GetJob(), Shift: r.RecordOffsetShift,
-		TimeZone: job.GetSpec().GetTimeZone(),
-	}))
+	options := source.Options{
+		Roots: r.DataRoots, Uploads: files, Starts: &r.recordStarts,
+		Spool: &r.inputSpool, MaxCopyBytes: r.MaxCopyBytes, TempDir: r.TempFolder.Path(),
+		Job: job.GetJob(), Shift: r.RecordOffsetShift, TimeZone: job.GetSpec().GetTimeZone(),
+	}
+	return source.NewReader(src, plan, r.connectorEnv().Reading(src, options))
 }

@@ -17,7 +17,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// stageCache caches the steps of stages between batches, since some steps are expensive to make.
+// Some steps are expensive to make, because they start processes or load tables, so the batches of a stage share one
+// chain of steps. An attempt acquires the chain, which is built on first use, and releases it when it returns.
+//
+// To end a stage is to mark it, so that it closes as soon as no attempt uses it. Closing can be slow, and therefore
+// happens outside the mutex. Meanwhile, the stage is listed as closing, so that the cleanup of its job can wait for it.
+
+// stageCache caches the steps of stages between batches.
 type stageCache struct {
 	mu         sync.Mutex
 	openStages map[stageKey]*cachedStage
@@ -56,26 +62,37 @@ func (s *cachedStage) canCloseEarly() bool { return s.activeAttemptCount == 0 &&
 func (r *Runner) acquireStage(lease *workpb.Lease, job *workpb.JobContext) (*cachedStage, error) {
 	stageNumber := lease.GetRange().GetStage()
 	stage, err := r.acquireCachedStage(job, lease.GetKind(), stageNumber)
-	if err == nil && len(job.GetStage().GetReads()) > 0 {
+	if err != nil {
+		return nil, err
+	}
+
+	if planIsGraph := len(job.GetStage().GetReads()) > 0; planIsGraph {
 		r.stageCache.endMatching(func(key stageKey, s *cachedStage) bool {
 			return key.job == job.GetJob() && s.stageNumber != stageNumber && s.canCloseEarly()
 		})
 	}
-	return stage, err
+	return stage, nil
 }
 
+// acquireCachedStage counts one more attempt as using a stage, and first adds the stage to the cache if necessary.
 func (r *Runner) acquireCachedStage(job *workpb.JobContext, kind pb.LeaseKind, stageNumber uint32) (*cachedStage, error) {
 	cache := &r.stageCache
-	key := stageKey{job.GetJob(), job.GetDigest(), kind == pb.LeaseKind_LEASE_KIND_MERGE}
+	key := stageKey{job: job.GetJob(), contextDigest: job.GetDigest(), isMerge: kind == pb.LeaseKind_LEASE_KIND_MERGE}
 	cache.mu.Lock()
 	defer cache.mu.Unlock()
+
 	if cache.openStages[key] == nil {
 		links, err := r.buildStepChain(job, key.isMerge)
 		if err != nil {
 			return nil, err
 		}
-		cache.openStages[key] = &cachedStage{stepChain: links, sourceReader: r.newSourceReader(job, nil), keepsProcessesWarm: !key.isMerge && needs.Of(job.GetStage()).Warm > 0}
+		cache.openStages[key] = &cachedStage{
+			stepChain:          links,
+			sourceReader:       r.newSourceReader(job, nil),
+			keepsProcessesWarm: !key.isMerge && needs.Of(job.GetStage()).Warm > 0,
+		}
 	}
+
 	stage := cache.openStages[key]
 	stage.stageNumber = stageNumber
 	stage.activeAttemptCount++
@@ -89,6 +106,7 @@ func endsLoopRound(stage *workpb.StagePlan) bool {
 	return slices.ContainsFunc(stage.GetSteps(), func(s *workpb.Step) bool { return s.GetRepeat() != nil })
 }
 
+// release ends an attempt's use of a stage. If the stage has ended and this was its last attempt, the stage closes.
 func (s *stageCache) release(used *cachedStage) {
 	s.mu.Lock()
 	used.activeAttemptCount--
@@ -119,11 +137,13 @@ func (s *stageCache) endMatching(match func(stageKey, *cachedStage) bool) {
 func (r *Runner) buildStepChain(job *workpb.JobContext, isMerge bool) ([]chain.Link, error) {
 	stage := job.GetStage()
 	steps := stage.GetSteps()
-	if isMerge && stage.GetCombine() == nil {
-		return nil, processor.Fatal("stage %s has nothing to merge its outputs with", stage.GetName())
-	} else if isMerge {
+	if isMerge {
+		if stage.GetCombine() == nil {
+			return nil, processor.Fatal("stage %s has nothing to merge its outputs with", stage.GetName())
+		}
 		steps = []*workpb.Step{stage.GetCombine()}
 	}
+
 	links, err := chain.New(steps, func(step *workpb.Step) (processor.Step, error) { return r.NewStep(job, step) })
 	if err != nil {
 		return nil, errors.Join(err, chain.Close(links))
@@ -131,12 +151,13 @@ func (r *Runner) buildStepChain(job *workpb.JobContext, isMerge bool) ([]chain.L
 	return links, nil
 }
 
-// closeMatching closes the stages for which the function ended returns true. It releases the mutex first, so that other
-// attempts can start meanwhile.
+// closeMatching closes the stages for which shouldClose returns true. It calls shouldClose with the mutex held, but
+// releases the mutex while the steps close, so that other attempts can start.
 func (s *stageCache) closeMatching(shouldClose func(stageKey, *cachedStage) bool) error {
 	var links []chain.Link
 	closed := make(chan struct{})
 	defer close(closed)
+
 	s.mu.Lock()
 	for key, open := range s.openStages {
 		if shouldClose(key, open) {
@@ -147,10 +168,12 @@ func (s *stageCache) closeMatching(shouldClose func(stageKey, *cachedStage) bool
 		}
 	}
 	s.mu.Unlock()
+
 	err := chain.Close(links)
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	maps.DeleteFunc(s.jobByClosingStage, func(x *cachedStage, _ uint64) bool { return x.closed == closed })
+	maps.DeleteFunc(s.jobByClosingStage, func(stage *cachedStage, _ uint64) bool { return stage.closed == closed })
 	return err
 }
 
@@ -159,6 +182,7 @@ func (s *stageCache) awaitClosingStages(job uint64) {
 	s.mu.Lock()
 	closing := maps.Clone(s.jobByClosingStage)
 	s.mu.Unlock()
+
 	for stage, closingJob := range closing {
 		if closingJob == job {
 			<-stage.closed

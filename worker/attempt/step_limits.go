@@ -16,46 +16,57 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// WithStepLimits wraps the step of a program or a function, so that the step obeys its rate limit. The wrapper also
-// enforces the step's timeout, unless the lease, the stream or the step itself already does. The parameter cores
-// is the default concurrency.
+// Each program or function of a job can have its own rate, timeout, concurrency and retries, even if the planner has
+// put several of them into one stage. This file enforces those limits by wrapping the steps.
+
+// WithStepLimits wraps the step of a program or a function, so that the step obeys its rate limit and its concurrency.
+// The wrapper also enforces the step's timeout, unless the lease, the stream or the step itself already does. cores is
+// the default concurrency.
 func WithStepLimits(step processor.Step, planned *workpb.Step, job *workpb.JobContext, cores int) processor.Step {
 	stepNumber := planned.GetJobStage()
-	if stepNumber == 0 {
+	if stepNumber == 0 { // not a program or a function of the user's
 		return step
 	}
 	allLimits := jobspec.AllLimits(job.GetSpec())
 	stage := job.GetStage()
 	stepLimits := allLimits.OfStep(planned)
+
 	if stepLimits.GetRate() != nil {
-		step = attemptOverrideStep{step, func(a *processor.Attempt) {
+		step = attemptOverrideStep{Step: step, overrideAttempt: func(a *processor.Attempt) {
 			if a.PermitStep != nil {
 				a.Permit = func(ctx context.Context) error { return a.PermitStep(ctx, stepNumber) }
 			}
 		}}
 	}
+
 	leaseIsTimed := allLimits.OfBatches(stage).GetTimeout() != nil && !stage.GetCalls().GetTimed()
 	isTimed := leaseIsTimed || jobspec.TimesItsCalls(planned) || stage.GetCut().GetSerial()
 	if stepLimits.GetTimeout() != nil && !isTimed {
-		step = timeLimitedStep{step, stepNumber, stepLimits.GetTimeout().AsDuration(), hasOneInvocationPerBatch(stage)}
+		step = timeLimitedStep{
+			Step: step, stepNumber: stepNumber, timeout: stepLimits.GetTimeout().AsDuration(),
+			isInvocation: hasOneInvocationPerBatch(stage),
+		}
 	}
+
 	if !allLimits.Uneven(stage) {
 		return step
 	}
 	if jobspec.SharesProcess(planned.GetPython()) {
 		cores = jobspec.DefaultSharedCalls
 	}
-	return concurrencyLimitedStep{step, make(chan struct{}, cmp.Or(int(stepLimits.GetConcurrency()), cores))}
+	concurrency := cmp.Or(int(stepLimits.GetConcurrency()), cores)
+	return concurrencyLimitedStep{Step: step, semaphore: make(chan struct{}, concurrency)}
 }
 
-// hasOneInvocationPerBatch reports whether each batch of a stage is one invocation of its programs. A timeout of the batch then counts as
-// a failed invocation.
+// hasOneInvocationPerBatch reports whether each batch of a stage is one invocation of its programs. A timeout of the
+// batch then counts as a failed invocation.
 func hasOneInvocationPerBatch(stage *workpb.StagePlan) bool {
-	return stage.GetInvocations().GetOfItems() || stage.GetInvocations() != nil && stage.GetCalls() == nil
+	invocations := stage.GetInvocations()
+	return invocations != nil && (invocations.GetOfItems() || stage.GetCalls() == nil)
 }
 
-// concurrencyLimitedStep wraps a step, and limits how many batches run that step at once. All batches enter their steps in the
-// same order, so they can't deadlock.
+// concurrencyLimitedStep wraps a step, and limits how many batches run that step at once. All batches enter their steps
+// in the same order, so they can't deadlock.
 type concurrencyLimitedStep struct {
 	processor.Step
 	semaphore chan struct{}
@@ -79,18 +90,20 @@ type timeLimitedStep struct {
 	processor.Step
 	stepNumber   uint32
 	timeout      time.Duration
-	isInvocation bool
+	isInvocation bool // a timeout counts as a failed invocation
 }
 
 // Run runs the step, and stops it at its time limit.
 func (s timeLimitedStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	timeoutFailure := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME, "step %d ran longer than the %v allowed (raise its --timeout)", s.stepNumber, s.timeout)
 	ctx, stop := awake.WithTimeout(ctx, s.timeout, errStepTimeout)
 	defer stop()
 	err := s.Step.Run(ctx, a, in, out)
 	if err == nil || !errors.Is(context.Cause(ctx), errStepTimeout) {
 		return err
 	}
+
+	timeoutFailure := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
+		"step %d ran longer than the %v allowed (raise its --timeout)", s.stepNumber, s.timeout)
 	// Keep the last messages that the killed program has printed.
 	if killed, ok := errors.AsType[*processor.Failure](err); ok {
 		timeoutFailure.Detail.Detail = killed.Detail.GetDetail()
@@ -100,8 +113,8 @@ func (s timeLimitedStep) Run(ctx context.Context, a *processor.Attempt, in proce
 	return timeoutFailure.TimedOut(s.timeout)
 }
 
-// withPerStepCallRules returns a copy of links in which each program and function has its own timeout and retries. Without
-// this, all steps would use the attempt's settings, which come from the first step that makes calls.
+// withPerStepCallRules returns a copy of links in which each program and function has its own timeout and retries.
+// Without this, all steps would use the attempt's settings, which come from the first step that makes calls.
 func (c *callBatchRun) withPerStepCallRules(links []chain.Link, allLimits jobspec.StepLimits) []chain.Link {
 	stage := c.job.GetStage()
 	attemptLimits := allLimits.OfCalls(stage)
@@ -111,16 +124,16 @@ func (c *callBatchRun) withPerStepCallRules(links []chain.Link, allLimits jobspe
 		if step.GetJobStage() == 0 || stepLimits == attemptLimits {
 			continue
 		}
+
 		retries := c.stepAttempt.Calls.Rules().Retries
-		if isInvocation := step.GetCommand() != nil; !jobspec.SameRetries(stepLimits, attemptLimits) || isInvocation != protocol.CallsProgram(stage) {
+		isInvocation := step.GetCommand() != nil
+		sharesRetries := jobspec.SameRetries(stepLimits, attemptLimits) && isInvocation == protocol.CallsProgram(stage)
+		if !sharesRetries {
 			retries = int(jobspec.CallRetries(stepLimits.Retries, isInvocation))
 		}
-		links[i].Step = attemptOverrideStep{
-			links[i].Step,
-			func(a *processor.Attempt) {
-				a.Calls = a.Calls.WithLimits(retries, stepLimits.GetTimeout().AsDuration())
-			},
-		}
+		links[i].Step = attemptOverrideStep{Step: links[i].Step, overrideAttempt: func(a *processor.Attempt) {
+			a.Calls = a.Calls.WithLimits(retries, stepLimits.GetTimeout().AsDuration())
+		}}
 	}
 	return links
 }

@@ -1,7 +1,6 @@
 package attempt
 
 import (
-	"cmp"
 	"sync"
 
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -10,6 +9,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
+
+// The planner infers column types from a sample of the input, so a later value may not fit: for example, 1.5 in a
+// column of integers. If the lease allows it, such a record is not treated as bad. The batch reads on to collect all
+// the wider types that it needs, and then fails with that list, and the coordinator restarts the job with these types.
 
 // wideningCollector collects the wider column types that a batch needs when its values don't fit the guessed types.
 type wideningCollector struct {
@@ -26,14 +29,19 @@ func newWideningCollector(lease *workpb.Lease, job *workpb.JobContext) wideningC
 	return wideningCollector{mayRestartJob: lease.GetMayRestart(), widerTypes: types}
 }
 
-// tryWidenFor checks whether a bad record would fit wider column types. If the job will restart for that reason, take
-// records the types and returns true. The record then doesn't count as bad, because the restarted job checks it
-// again.
+// tryWidenFor records the wider column types that would fit a bad record, if there are any and the job may restart. It
+// reports whether the job will restart, because of this record or an earlier one. The record then doesn't count as bad,
+// because the restarted job checks it again.
 func (w *wideningCollector) tryWidenFor(bad *processor.BadRecord) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.mayRestartJob && w.widerTypes.Add(bad) {
-		w.firstMismatch = cmp.Or(w.firstMismatch, bad)
+	if !w.mayRestartJob {
+		return false
+	}
+
+	fitsWiderTypes := w.widerTypes.Add(bad)
+	if fitsWiderTypes && w.firstMismatch == nil {
+		w.firstMismatch = bad
 	}
 	return w.firstMismatch != nil
 }
@@ -45,7 +53,9 @@ func (w *wideningCollector) restartError() error {
 	if w.firstMismatch == nil {
 		return nil
 	}
-	f := processor.Fatal("a bad record%s: %s", format.Where(w.firstMismatch.File, w.firstMismatch.Offset), w.firstMismatch.Reason)
-	f.Detail.Widenings = w.widerTypes.List
-	return f
+
+	place := format.Where(w.firstMismatch.File, w.firstMismatch.Offset)
+	failure := processor.Fatal("a bad record%s: %s", place, w.firstMismatch.Reason)
+	failure.Detail.Widenings = w.widerTypes.List
+	return failure
 }

@@ -15,7 +15,8 @@ import (
 	"github.com/millrace/millrace/worker/server"
 )
 
-// defaultMemoryBytes is the default of Config.MaxMemoryBytes. It is modest, because the rest of the program needs memory too.
+// defaultMemoryBytes is the default of Config.MemoryBytes. It is modest, because the rest of the program needs memory
+// too.
 const defaultMemoryBytes = 512 << 20
 
 // Config configures [Run]. You must set Token or Join. Error messages refer to each field by the equivalent
@@ -38,7 +39,8 @@ type Config struct {
 	// programs, and "python3" allows Python functions. Programs have no memory limit. If Token is set, they run in a
 	// sandbox, which requires bubblewrap.
 	AllowCommands []string
-	// AllowConnect lists the addresses of the Kafka brokers, databases and webhooks that jobs may use (--allow-connect).
+	// AllowConnect lists the addresses of the Kafka brokers, databases and webhooks that jobs may use
+	// (--allow-connect).
 	AllowConnect []string
 
 	// Slots is how many batches run at once (--slots). Default: GOMAXPROCS.
@@ -56,7 +58,7 @@ type Config struct {
 // Run hosts a worker in this process. The worker joins a cluster, and runs the batches of the jobs that call its
 // functions. It keeps looking for a coordinator while none answers.
 //
-// When ctx ends, the worker drains: it takes no new batch, waits up to Config.DrainGracePeriod for the running batches,
+// When ctx ends, the worker drains: it takes no new batch, waits up to Config.DrainWithin for the running batches,
 // and cancels the rest, which other workers then run. An operator can drain it too, with `millrace workers drain`.
 // Run returns nil after a drain, when all functions have returned, and the worker's ports and temporary files are
 // gone. It returns an error if the worker can't start, or if the cluster refuses it.
@@ -72,25 +74,40 @@ func Run(ctx context.Context, config Config, functions ...Function) error {
 	if err != nil {
 		return fmt.Errorf("the worker's functions: %w", err)
 	}
+
 	reservation, err := server.Reserve(ctx, server.Config{
-		Token: config.Token, Join: config.Join,
-		DataRoots: config.DataRoots, NoSQL: !config.SQL, AllowCommands: config.AllowCommands, AllowConnect: config.AllowConnect,
-		Slots: config.Slots, MemoryBytes: cmp.Or(config.MemoryBytes, defaultMemoryBytes), DrainWithin: config.DrainWithin, Logger: config.Logger,
-		Functions: registry, TempDir: os.TempDir(), OpenStore: open.Store, Programs: box.Config{NoGroups: true},
+		Token:         config.Token,
+		Join:          config.Join,
+		DataRoots:     config.DataRoots,
+		NoSQL:         !config.SQL,
+		AllowCommands: config.AllowCommands,
+		AllowConnect:  config.AllowConnect,
+		Slots:         config.Slots,
+		MemoryBytes:   cmp.Or(config.MemoryBytes, defaultMemoryBytes),
+		DrainWithin:   config.DrainWithin,
+		Logger:        config.Logger,
+		Functions:     registry,
+		TempDir:       os.TempDir(),
+		OpenStore:     open.Store,
+		Programs:      box.Config{NoGroups: true},
 	})
 	if err != nil {
 		return wrapStartError(ctx, err)
 	}
 	defer reservation.Release()
+
 	worker, err := server.New(ctx, reservation.Config)
 	if err != nil {
 		return wrapStartError(ctx, err)
 	}
-	defer context.AfterFunc(ctx, func() { worker.Drain(0) })()
+
+	// The end of ctx starts a drain, rather than stopping the worker at once.
+	stopWatching := context.AfterFunc(ctx, func() { worker.Drain(0) })
+	defer stopWatching()
 	return worker.Run(context.WithoutCancel(ctx))
 }
 
-// wrapStartError returns Run's result for a worker that has not started.
+// wrapStartError returns Run's result for a worker that has not started. That is nil if the caller has ended ctx.
 func wrapStartError(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return nil

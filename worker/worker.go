@@ -125,7 +125,7 @@ func Keyed[R any, K Key, V any](
 // Batch creates a function that is called once per batch, and reads the batch's records itself.
 func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], emit func(O)) error) Function {
 	return function.Batch(name, func(ctx context.Context, batch *function.Input[R], emit func(O)) error {
-		return f(ctx, &Input[R]{batch}, emit)
+		return f(ctx, &Input[R]{input: batch}, emit)
 	})
 }
 

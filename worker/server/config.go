@@ -24,11 +24,13 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// Config configures a worker process. A supervisor passes it to its child as JSON.
+// Config configures a worker process. A supervisor passes it to its child as JSON, so a field that is renamed needs a
+// tag with its old name. Reserve fills in the defaults and validates the result.
 type Config struct {
 	// Name is the worker's name: 1 to 63 bytes, unique in the cluster. Default: the host name and a
 	// random suffix.
 	Name string
+
 	// Join lists gossip addresses of fleet members, as HOST:PORT. Default: the addresses in Token.
 	Join []string
 	// Gossip is the HOST:PORT to bind for gossip. A coordinator also probes it when the worker's
@@ -48,6 +50,7 @@ type Config struct {
 	GossipKeyFile string
 	// GossipProfile is lan, wan or local. If it is empty, the gossip address determines the profile.
 	GossipProfile string
+
 	// TLS names the certificate files. Without them, connections are unencrypted.
 	TLS identity.Files
 	// Token is an alternative to the field TLS. The worker exchanges the token for a certificate, and renews the
@@ -65,14 +68,17 @@ type Config struct {
 	// TokenAddresses are the coordinators' addresses that Token contains. The worker dials them even without
 	// gossip. Reserve sets them.
 	TokenAddresses identity.CoordinatorAddresses
+
 	// Home is the cluster of the worker's previous process, if a supervisor has restarted the worker.
 	Home HomeCluster
 	// OnHomeChanged is called with the Home for the worker's next process. It must not block, and may be nil.
 	OnHomeChanged func(HomeCluster) `json:"-"`
+
 	// Insecure allows access from other users and machines without TLS or a gossip key.
 	Insecure bool
 	// Watch has the telemetry addresses. Reserve checks them, and the caller serves them.
 	Watch telemetry.ListenAddresses
+
 	// Slots is how many batches run at once. Default: the number of cores.
 	Slots int
 	// GPUDevices lists the GPUs for programs; see gpu.Find.
@@ -85,6 +91,7 @@ type Config struct {
 	// TempBytes limits the size of queries' temporary files, and of local copies of input files. Default:
 	// agent.DefaultTempBytes.
 	TempBytes int64
+
 	// DataRoots are the folders that jobs may read and write. A folder followed by ":ro" is
 	// read-only.
 	DataRoots []string
@@ -104,6 +111,7 @@ type Config struct {
 	Unconfined bool
 	// PythonEnvs maps the name of each Python environment that jobs may use to its folder or its interpreter.
 	PythonEnvs map[string]string
+
 	// Labels are matched against the labels that jobs require.
 	Labels map[string]string
 	// Host is the machine's name. It replaces protocol.HostPlaceholder in Name. The default is the host name.
@@ -112,12 +120,14 @@ type Config struct {
 	Zone string
 	// Version is the version of the binary.
 	Version string
+
 	// DrainWithin is the default grace period of a drain; 0 means session.DefaultDrainGracePeriod.
 	DrainWithin time.Duration
 	// IdleExit is how long the worker may be without a batch before it exits; 0 means forever.
 	IdleExit time.Duration
 	// Until is the time by which the worker must exit; the zero time means never.
 	Until time.Time
+
 	// Functions are the Go functions in the binary; may be nil.
 	Functions *function.Registry `json:"-"`
 	// NoSQL means that the worker never opens DuckDB.
@@ -131,12 +141,15 @@ type Config struct {
 	AfterAttempt func(*workpb.Outcome) `json:"-"`
 	// Logger gets a line for each state change. Default: slog.Default.
 	Logger *slog.Logger `json:"-"`
-	// Tunneled means that all connections to coordinators go through Tunnel. The worker then uses no gossip, and
-	// Ports is nil.
-	Tunneled   bool
+
+	// Tunneled means that all connections to coordinators go through a tunnel. The worker then uses no gossip, and
+	// GossipPorts is nil.
+	Tunneled bool
+	// DialTunnel opens a connection through the tunnel.
 	DialTunnel func(ctx context.Context, address string) (net.Conn, error) `json:"-"`
 	// TunnelHost is the IP address of this machine that the tunnel is connected to. It is empty if unknown.
 	TunnelHost string
+
 	// GossipPorts are the open gossip ports. Reserve sets them.
 	GossipPorts *gossip.Sockets `json:"-"`
 	// Supervisor restarts this process after a crash; nil if there is none.
@@ -157,13 +170,15 @@ func (c Config) withHostName() Config {
 func (c Config) withDefaults() Config {
 	c.Name = cmp.Or(c.Name, randomWorkerName())
 	c.Slots = cmp.Or(c.Slots, min(runtime.GOMAXPROCS(0), session.MaxSlots))
-	// Only the owner may run programs, so the sandbox is optional.
+
+	// If only the owner may run programs, the sandbox is optional.
 	if c.Owner != "" && len(c.AllowCommands) == 0 {
 		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.Auto)
 	}
 	if c.hasTLS() {
 		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.On)
 	}
+
 	if c.Logger == nil {
 		c.Logger = slog.Default()
 	}
@@ -175,7 +190,7 @@ func (c Config) versionAndBuild() string {
 	return strings.Trim(c.Version+"+"+buildid.Own(), "+")
 }
 
-// hasTLS reports whether the worker has a certificate. If the worker has a token, call enrol first.
+// hasTLS reports whether the worker has a certificate. If the worker has a token, call enrollWithToken first.
 func (c Config) hasTLS() bool { return c.TLS.Set() || c.Keys != nil }
 
 func (c Config) hasGossipKey() bool { return c.GossipKeyFile != "" || c.Keys.HasGossipKeys() }
@@ -184,12 +199,15 @@ func (c Config) hasGossipKey() bool { return c.GossipKeyFile != "" || c.Keys.Has
 // get distinct names.
 func randomWorkerName() string { return shortHostName() + "-" + strings.ToLower(rand.Text()[:5]) }
 
-// shortHostName returns the first label of the host name, truncated to 40 bytes.
+// maxShortHostBytes leaves space for a suffix in a worker's name.
+const maxShortHostBytes = 40
+
+// shortHostName returns the first label of the host name, truncated to maxShortHostBytes.
 func shortHostName() string {
 	host, err := os.Hostname()
 	if err != nil {
 		host = "worker"
 	}
 	host, _, _ = strings.Cut(host, ".")
-	return strings.ToValidUTF8(host[:min(len(host), 40)], "")
+	return strings.ToValidUTF8(host[:min(len(host), maxShortHostBytes)], "")
 }

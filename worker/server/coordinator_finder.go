@@ -28,16 +28,23 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
+// A worker has to find the leader among coordinators that fail over, move and restart. coordinatorFinder collects
+// their addresses from gossip and from the worker's token. For each dial, candidateAddresses ranks them, and gRPC
+// connects to the first that answers. If that is a standby, it redirects the worker to the leader.
+//
+// A cluster is identified by the name of its log, and the home log is that of the worker's own cluster. Home addresses
+// are those that the worker was given or has attached at. home_cluster.go explains why both matter.
+
 // Connection settings.
 const (
 	// minDialBackoff and maxDialBackoff bound the backoff after a failed dial. They are short, so that a
 	// restarted coordinator is found quickly.
 	minDialBackoff, maxDialBackoff = 50 * time.Millisecond, time.Second
-	// dialTimeout is the dial timeout.
+	// dialTimeout limits each attempt to connect.
 	dialTimeout = 3 * time.Second
-	// keepaliveInterval is the idle time before a keepalive ping, and keepaliveTimeout is the ping's timeout. The timeout is
-	// long, because the ping may wait behind an upload. This does no harm, because the session's heartbeats detect
-	// a silent coordinator sooner.
+	// keepaliveInterval is the idle time before a keepalive ping, and keepaliveTimeout is the ping's timeout. The
+	// timeout is long, because the ping may wait behind an upload. This does no harm, because the session's heartbeats
+	// detect a silent coordinator sooner.
 	keepaliveInterval, keepaliveTimeout = 10 * time.Second, 30 * time.Second
 	// http2WindowBytes is the HTTP/2 flow-control window.
 	http2WindowBytes = 4 << 20
@@ -52,8 +59,8 @@ type coordinatorFinder struct {
 	tokenAddresses  func() []string
 	isTunneled      bool
 
-	joinAddresses   func() []netip.AddrPort // the resolved addresses of Config.JoinAddrs
-	hasJoinedGossip func() bool             // see gossip.Gossip.Joined
+	joinAddresses   func() []netip.AddrPort // the resolved addresses of Config.Join
+	hasJoinedGossip func() bool             // see gossip.Gossip.HasJoined
 	onHomeChanged   func(HomeCluster)       // may be nil
 
 	mu            sync.Mutex
@@ -73,10 +80,15 @@ type memberKey struct {
 
 func newCoordinatorFinder(creds credentials.TransportCredentials, tokenAddresses func() []string, log *slog.Logger) *coordinatorFinder {
 	c := &coordinatorFinder{
-		log: log, creds: creds, tokenAddresses: tokenAddresses,
-		joinAddresses: func() []netip.AddrPort { return nil }, hasJoinedGossip: func() bool { return true },
-		gossipMembers: map[memberKey]gossip.Member{}, dialedNameByRemote: map[string]string{},
+		log:                log,
+		creds:              creds,
+		tokenAddresses:     tokenAddresses,
+		joinAddresses:      func() []netip.AddrPort { return nil },
+		hasJoinedGossip:    func() bool { return true },
+		gossipMembers:      map[memberKey]gossip.Member{},
+		dialedNameByRemote: map[string]string{},
 	}
+
 	c.dialOptions = []grpc.DialOption{
 		grpc.WithContextDialer(c.dialTCP),
 		grpc.WithDisableServiceConfig(),
@@ -97,12 +109,16 @@ func newCoordinatorFinder(creds credentials.TransportCredentials, tokenAddresses
 func (c *coordinatorFinder) dialTCP(ctx context.Context, address string) (net.Conn, error) {
 	dialer := net.Dialer{KeepAlive: -1} // gRPC sends its own keepalive pings
 	conn, err := dialer.DialContext(ctx, "tcp", address)
-	if err == nil && conn.RemoteAddr().String() != address {
+	if err != nil {
+		return nil, err
+	}
+
+	if remote := conn.RemoteAddr().String(); remote != address {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		c.dialedNameByRemote[conn.RemoteAddr().String()] = address
+		c.dialedNameByRemote[remote] = address
 	}
-	return conn, err
+	return conn, nil
 }
 
 // tunnelPlaceholderAddress is a placeholder address. It lets the other end of a tunnel choose the coordinator.
@@ -110,7 +126,8 @@ const tunnelPlaceholderAddress = "ssh"
 
 // useTunnel makes all connections go through a tunnel.
 func (c *coordinatorFinder) useTunnel(dial func(context.Context, string) (net.Conn, error)) {
-	c.isTunneled, c.dialOptions = true, append(c.dialOptions, grpc.WithContextDialer(dial))
+	c.isTunneled = true
+	c.dialOptions = append(c.dialOptions, grpc.WithContextDialer(dial))
 }
 
 // dialAnyCoordinator connects to the first coordinator that answers. It tries address first, if given, and then
@@ -134,7 +151,9 @@ func (c *coordinatorFinder) dialAddresses(addresses ...string) (agent.Conn, erro
 	}
 	builder := manual.NewBuilderWithScheme("millrace")
 	builder.InitialState(state)
-	return c.activityTracker.NewClient(builder.Scheme()+":///coordinators", c.creds, append(slices.Clone(c.dialOptions), grpc.WithResolvers(builder))...)
+
+	options := append(slices.Clone(c.dialOptions), grpc.WithResolvers(builder))
+	return c.activityTracker.NewClient(builder.Scheme()+":///coordinators", c.creds, options...)
 }
 
 // recordGossipMember records a gossip update, and reports whether the member is a new leader of the worker's cluster.
@@ -144,7 +163,8 @@ func (c *coordinatorFinder) recordGossipMember(m gossip.Member) (isNewLeader boo
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	key := memberKey{m.Name, m.Incarnation}
+
+	key := memberKey{name: m.Name, incarnation: m.Incarnation}
 	before, known := c.gossipMembers[key]
 	if m.State == gossip.Left || m.State == gossip.Unknown {
 		delete(c.gossipMembers, key)
@@ -154,33 +174,36 @@ func (c *coordinatorFinder) recordGossipMember(m gossip.Member) (isNewLeader boo
 	if !known && m.State == gossip.Alive {
 		c.log.Info("coordinator found", "name", m.Name, "addresses", m.GRPCAddresses, "version", m.Version)
 	}
+
 	if m.State != gossip.Alive || m.Term <= before.Term {
 		return false
 	}
-	foreign := leadsOtherLog(m, c.homeLogName())
-	if foreign {
+	if leadsOtherLog(m, c.homeLogName()) {
 		c.log.Warn("a coordinator uses a different store; the worker attaches to it only if it replaces the worker's own coordinator at the same address",
 			"name", m.Name, "addresses", m.GRPCAddresses)
+		return false
 	}
-	return !foreign
+	return true
 }
 
-// candidateAddresses returns the addresses to dial, best first: the live leaders of the worker's log, the home addresses, and
-// then all other coordinators except the leaders of other logs. Coordinators that gossip considers dead are included,
-// because gossip may be wrong. The home addresses come in random order. With a fixed order, the worker might keep
-// asking a standby that knows no reachable leader.
+// candidateAddresses returns the addresses to dial, best first: the live leaders of the worker's log, the home
+// addresses, and then all other coordinators except the leaders of other logs. Coordinators that gossip considers dead
+// are included, because gossip may be wrong. The home addresses come in random order. With a fixed order, the worker
+// might keep asking a standby that knows no reachable leader.
 func (c *coordinatorFinder) candidateAddresses() []string {
 	if c.isTunneled {
 		return []string{tunnelPlaceholderAddress}
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	homeLog := c.homeLogName()
 	if homeLog == (gossip.LogName{}) && !c.hasJoinedGossip() {
 		// Whatever gossip has reported so far may come from another cluster.
 		return shuffleInPlace(c.homeAddresses())
 	}
-	var leaders, others, addresses []string
+
+	var leaders, others []string
 	for _, m := range c.membersByPreference() {
 		switch {
 		case isLiveLeader(m) && m.LogName == homeLog:
@@ -189,6 +212,8 @@ func (c *coordinatorFinder) candidateAddresses() []string {
 			others = append(others, m.GRPCAddresses...)
 		}
 	}
+
+	var addresses []string
 	for _, address := range slices.Concat(leaders, shuffleInPlace(c.homeAddresses()), others) {
 		if !slices.Contains(addresses, address) {
 			addresses = append(addresses, address)
@@ -197,20 +222,24 @@ func (c *coordinatorFinder) candidateAddresses() []string {
 	return addresses
 }
 
-// membersByPreference returns the live coordinators and then the dead ones. In each group, leaders come before standbys, and the
-// leaders of one log are ordered by descending term.
+// membersByPreference returns the live coordinators and then the dead ones. In each group, leaders come before
+// standbys, and the leaders of one log are ordered by descending term.
 func (c *coordinatorFinder) membersByPreference() []gossip.Member {
 	return slices.SortedFunc(maps.Values(c.gossipMembers), func(a, b gossip.Member) int {
-		if dead := a.State == gossip.Dead; dead != (b.State == gossip.Dead) {
-			return map[bool]int{true: 1, false: -1}[dead]
+		aIsDead, bIsDead := a.State == gossip.Dead, b.State == gossip.Dead
+		switch {
+		case aIsDead && !bIsDead:
+			return 1
+		case bIsDead && !aIsDead:
+			return -1
 		}
 		return cmp.Or(bytes.Compare(b.LogName[:], a.LogName[:]), cmp.Compare(b.Term, a.Term), strings.Compare(a.Name, b.Name))
 	})
 }
 
-// addressesViaJoinHosts returns the hosts of Config.JoinAddrs that may be a coordinator's, each with the coordinator's advertised
-// port. A machine on several networks advertises only one of its addresses, which the worker may be unable to reach.
-// Gossip doesn't report which member has answered at a joined address, so a host qualifies if the gossip port
+// addressesViaJoinHosts returns the hosts of Config.Join that may be a coordinator's, each with the coordinator's
+// advertised port. A machine on several networks advertises only one of its addresses, which the worker may be unable
+// to reach. Gossip doesn't report which member has answered at a joined address, so a host qualifies if the gossip port
 // matches and no other coordinator advertises that address.
 func (c *coordinatorFinder) addressesViaJoinHosts(m gossip.Member) (addresses []string) {
 	advertised, err := netip.ParseAddrPort(m.GossipAddress)
@@ -218,10 +247,12 @@ func (c *coordinatorFinder) addressesViaJoinHosts(m gossip.Member) (addresses []
 		return nil
 	}
 	_, port, _ := net.SplitHostPort(m.GRPCAddresses[0])
+
 	members := c.membersByPreference()
 	for _, seed := range c.joinAddresses() {
 		taken := slices.ContainsFunc(members, func(other gossip.Member) bool { return other.GossipAddress == seed.String() })
-		if seed == advertised || seed.Port() == advertised.Port() && !taken {
+		mayBeSameMachine := seed.Port() == advertised.Port() && !taken
+		if seed == advertised || mayBeSameMachine {
 			addresses = append(addresses, net.JoinHostPort(seed.Addr().String(), port))
 		}
 	}

@@ -11,12 +11,12 @@ import (
 )
 
 // ExchangeAddress returns the address on which the worker serves its outputs to other workers, for
-// shuffle.NetworkConfig.Listen.
+// shuffle.NetworkConfig.ListenAddress. It is empty if the worker serves none.
 func (c Config) ExchangeAddress() string {
-	switch {
-	case !c.Tunneled:
+	if !c.Tunneled {
 		return shuffle.ListenAddress(gossip.HostFromAddress(c.Gossip), c.ExchangePort)
-	case c.TunnelHost == "":
+	}
+	if c.TunnelHost == "" {
 		return ""
 	}
 	return shuffle.ListenAddress(c.TunnelHost, c.ExchangePort)
@@ -32,13 +32,14 @@ func (s *Server) shuffleNetwork() shuffle.NetworkConfig {
 	case s.config.Insecure:
 		config.ServerCredentials = insecure.NewCredentials()
 		config.ClientCredentials = insecure.NewCredentials()
-	case !identity.IsLoopbackAddress(config.ListenAddress):
-		config.ListenAddress = ""
-		fallthrough
 	default:
+		if !identity.IsLoopbackAddress(config.ListenAddress) {
+			config.ListenAddress = ""
+		}
 		config.ServerCredentials = identity.SameUserCredentials()
 		config.ClientCredentials = identity.SameUserCredentials()
 	}
+
 	if advertised, err := netip.ParseAddrPort(s.GossipAddr()); err == nil {
 		config.AdvertiseIP = advertised.Addr()
 	}

@@ -27,11 +27,11 @@ type HomeCluster struct {
 	Addresses []string
 }
 
-// maxHomeAddresses limits Home.Addresses, since a coordinator in a container may move at every restart. The limit is
-// low because each unreachable address delays a dial by a quarter of a second.
+// maxHomeAddresses limits HomeCluster.Addresses, since a coordinator in a container may move at every restart. The
+// limit is low because each unreachable address delays a dial by a quarter of a second.
 const maxHomeAddresses = 4
 
-// RequiredLog implements agent.AttachPolicy.
+// RequiredLog returns the log that the coordinator at a remote address must lead, or nil if any log will do.
 func (c *coordinatorFinder) RequiredLog(remote string) []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -42,7 +42,8 @@ func (c *coordinatorFinder) RequiredLog(remote string) []byte {
 	return homeLog[:]
 }
 
-// RecordRedirect implements agent.AttachPolicy.
+// RecordRedirect makes the leader's address a home address, if the redirect came from a coordinator that may move the
+// worker to another log.
 func (c *coordinatorFinder) RecordRedirect(remote, leader string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -51,13 +52,18 @@ func (c *coordinatorFinder) RecordRedirect(remote, leader string) {
 	}
 }
 
-// RecordAttach implements agent.AttachPolicy.
+// RecordAttach makes the log the worker's home log, and the remote address its latest home address.
 func (c *coordinatorFinder) RecordAttach(remote string, log []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
+	// Remember a host name rather than its IP address. Move it to the end, and drop the oldest addresses.
 	address := cmp.Or(c.dialedNameByRemote[remote], remote)
-	addresses := append(slices.DeleteFunc(slices.Clone(c.home.Addresses), func(a string) bool { return a == address }), address)
-	c.home = HomeCluster{Addresses: addresses[max(0, len(addresses)-maxHomeAddresses):]}
+	addresses := slices.DeleteFunc(slices.Clone(c.home.Addresses), func(a string) bool { return a == address })
+	addresses = append(addresses, address)
+	addresses = addresses[max(0, len(addresses)-maxHomeAddresses):]
+
+	c.home = HomeCluster{Addresses: addresses}
 	copy(c.home.Log[:], log)
 	c.redirectedLeader = ""
 	if c.onHomeChanged != nil {
@@ -69,7 +75,8 @@ func (c *coordinatorFinder) RecordAttach(remote string, log []byte) {
 func (c *coordinatorFinder) acceptsAnyLog(remote string) bool {
 	isRemote := func(address string) bool { return address == remote || address == c.dialedNameByRemote[remote] }
 	for _, m := range c.gossipMembers {
-		if isLiveLeader(m) && m.LogName == c.home.Log && !slices.ContainsFunc(m.GRPCAddresses, isRemote) {
+		leadsHomeLog := isLiveLeader(m) && m.LogName == c.home.Log
+		if leadsHomeLog && !slices.ContainsFunc(m.GRPCAddresses, isRemote) {
 			return false
 		}
 	}
@@ -91,7 +98,7 @@ func (c *coordinatorFinder) homeAddresses() []string {
 	return addresses
 }
 
-// isJoinOrRedirectTarget reports whether Config.JoinAddrs, or a redirect from a home address, names a coordinator.
+// isJoinOrRedirectTarget reports whether Config.Join, or a redirect from a home address, names a coordinator.
 func (c *coordinatorFinder) isJoinOrRedirectTarget(m gossip.Member) bool {
 	address, _ := netip.ParseAddrPort(m.GossipAddress)
 	return slices.Contains(c.joinAddresses(), address) || slices.Contains(m.GRPCAddresses, c.redirectedLeader)
@@ -112,7 +119,7 @@ func (c *coordinatorFinder) homeLogName() gossip.LogName {
 
 func isLiveLeader(m gossip.Member) bool { return m.Term > 0 && m.State != gossip.Dead }
 
-// leadsOtherLog reports whether a member leads a log other than own. It is false while own is unknown.
+// leadsOtherLog reports whether a member leads a log other than homeLog. It is false while homeLog is unknown.
 func leadsOtherLog(m gossip.Member, homeLog gossip.LogName) bool {
 	return m.Term > 0 && homeLog != gossip.LogName{} && m.LogName != homeLog
 }

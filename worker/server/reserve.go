@@ -23,30 +23,42 @@ type Reservation struct {
 // error with the code api.Invalid lists all errors in the configuration.
 func Reserve(ctx context.Context, config Config) (*Reservation, error) {
 	config, lock, err := config.withHostName().enrollWithToken()
-	config = config.withDefaults()
-	if err == nil {
-		err = config.validate()
-	}
-	if err == nil && !config.Tunneled {
-		config, err = config.withGossipAddress(ctx)
-	}
+	r := &Reservation{Config: config.withDefaults(), certFolderLock: lock}
 	if err != nil {
-		s := &Server{config: config}
-		err = errors.Join(rpc.Errorf(api.Invalid, "%v", errors.Join(err, s.openRootsAndCredentials())), s.dataRoots.Close())
-	} else if !config.Tunneled {
-		err = config.bindGossipPorts(ctx)
+		return nil, r.rejectConfig(err)
 	}
-	r := &Reservation{config, lock}
+	if err := r.Config.validate(); err != nil {
+		return nil, r.rejectConfig(err)
+	}
+	if r.Config.Tunneled {
+		return r, nil // a worker with a tunnel uses no gossip
+	}
+
+	r.Config, err = r.Config.withGossipAddress(ctx)
 	if err != nil {
+		return nil, r.rejectConfig(err)
+	}
+	if err := r.Config.bindGossipPorts(ctx); err != nil {
 		r.Release()
 		return nil, err
 	}
 	return r, nil
 }
 
+// rejectConfig releases the reservation, and returns the error for its invalid configuration. It adds the errors that
+// New would find, so that the user can correct all of them at once.
+func (r *Reservation) rejectConfig(err error) error {
+	defer r.Release()
+	trial := &Server{config: r.Config}
+	err = errors.Join(err, trial.openRootsAndCredentials())
+	return errors.Join(rpc.Errorf(api.Invalid, "%v", err), trial.dataRoots.Close())
+}
+
 // bindGossipPorts opens the gossip ports. If that fails on the default port, it tries a free one.
 func (c *Config) bindGossipPorts(ctx context.Context) (err error) {
-	c.GossipPorts, err = gossip.BindSockets(ctx, gossip.Config{BindAddress: c.Gossip, AdvertiseAddress: c.Advertise, SeedAddresses: c.Join, Resolver: c.Resolver})
+	c.GossipPorts, err = gossip.BindSockets(ctx, gossip.Config{
+		BindAddress: c.Gossip, AdvertiseAddress: c.Advertise, SeedAddresses: c.Join, Resolver: c.Resolver,
+	})
 	if err != nil && c.fallbackGossipAddress != "" {
 		c.Gossip = c.fallbackGossipAddress
 		c.fallbackGossipAddress = ""

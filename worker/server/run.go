@@ -17,7 +17,7 @@ import (
 const (
 	// gossipLeaveTimeout is the timeout for announcing through gossip that the worker leaves.
 	gossipLeaveTimeout = time.Second
-	// maintenanceInterval is the time between two rounds of the method maintain.
+	// maintenanceInterval is the time between two rounds of runMaintenanceLoop.
 	maintenanceInterval = 10 * time.Second
 )
 
@@ -28,32 +28,39 @@ var errWorkerLeft = errors.New("the worker has left")
 // coordinator refuses the worker permanently. If ctx ends, Run stops everything at once and returns
 // the context's cause.
 func (s *Server) Run(parent context.Context) error {
-	defer runtime.KeepAlive(s.config.allocateBallast())
+	ballast := s.config.allocateBallast()
+	defer runtime.KeepAlive(ballast)
 	ctx, stop := context.WithCancelCause(parent)
 	defer stop(nil)
+
+	// Gossip and maintenance outlive ctx, so that they keep running until the agent has stopped.
 	background, stopBackground := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopBackground()
-	leave := s.runGossip(background, stop)
+	leaveGossip := s.runGossip(background, stop)
 	var tasks sync.WaitGroup
 	tasks.Go(func() { s.runMaintenanceLoop(background) })
 	s.config.Logger.Info("worker starts", "worker", s.config.Name, "incarnation", s.incarnation, "gossip", s.GossipAddr(),
 		"slots", s.config.Slots, "tls", s.certReloader != nil, "version", s.config.versionAndBuild())
 	tasks.Go(func() { s.dataRoots.Probe(background, s.warnUnlistableRoot) })
+
 	err := s.agent.Run(ctx)
 	if errors.Is(err, agent.ErrNoCoordinator) && !s.config.Tunneled {
 		tried := append(s.coordinatorFinder.candidateAddresses(), "gossip at "+strings.Join(s.config.Join, ", "))
 		err = fmt.Errorf("%w; it tried %s: check that the coordinator runs, its --advertise, and firewalls", err, strings.Join(tried, ", "))
 	}
+
 	errs := []error{withoutCanceled(err)}
 	if errors.Is(err, context.Canceled) {
 		// The cause is nil if the worker stopped because gossip ended. Gossip's error is added below.
 		errs = append(errs, context.Cause(parent))
 	}
 	s.config.Logger.Info("worker stops", "worker", s.config.Name, "cause", cmp.Or(errors.Join(errs...), errWorkerLeft))
-	errs = append(errs, leave())
+
+	errs = append(errs, leaveGossip())
 	stopBackground()
 	tasks.Wait()
-	return errors.Join(append(errs, s.dataRoots.Close())...)
+	errs = append(errs, s.dataRoots.Close())
+	return errors.Join(errs...)
 }
 
 // runGossip starts the worker's gossip, unless the worker has none. Gossip runs until the returned function leave
@@ -62,6 +69,7 @@ func (s *Server) runGossip(ctx context.Context, stop context.CancelCauseFunc) (l
 	if s.gossip == nil {
 		return func() error { return nil }
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	gossipDone := make(chan error, 1)
 	go func() {
@@ -71,6 +79,7 @@ func (s *Server) runGossip(ctx context.Context, stop context.CancelCauseFunc) (l
 	}()
 	s.gossip.Watch(s.handleGossipUpdate)
 	s.config.warnIfExposed()
+
 	return func() error {
 		// This error is harmless, because the other members' failure detectors will notice that the worker is
 		// gone.
@@ -83,18 +92,20 @@ func (s *Server) runGossip(ctx context.Context, stop context.CancelCauseFunc) (l
 }
 
 func (s *Server) warnUnlistableRoot(root string, err error) {
-	s.config.Logger.Warn("a data root can't be listed, so jobs that use it may fail: check --data-root", "worker", s.config.Name, "root", root, "error", err)
+	s.config.Logger.Warn("a data root can't be listed, so jobs that use it may fail: check --data-root",
+		"worker", s.config.Name, "root", root, "error", err)
 }
 
 // handleGossipUpdate notifies the agent of a new leader. It uses a goroutine, because gossip must not block.
 func (s *Server) handleGossipUpdate(m gossip.Member) {
-	if s.coordinatorFinder.recordGossipMember(m) {
+	isNewLeader := s.coordinatorFinder.recordGossipMember(m)
+	if isNewLeader {
 		go s.agent.NotifyLeaderElected(m.LogName[:], m.Term)
 	}
 }
 
-// runMaintenanceLoop runs periodic tasks. If no coordinator is known, it logs a warning. Otherwise it renews the worker's
-// certificate when that is due.
+// runMaintenanceLoop runs periodic tasks. If no coordinator is known, it logs a warning. Otherwise it renews the
+// worker's certificate when that is due.
 func (s *Server) runMaintenanceLoop(ctx context.Context) {
 	ticker := time.NewTicker(maintenanceInterval)
 	defer ticker.Stop()
@@ -104,10 +115,13 @@ func (s *Server) runMaintenanceLoop(ctx context.Context) {
 			return
 		case <-ticker.C:
 		}
+
 		if len(s.coordinatorFinder.candidateAddresses()) == 0 {
 			s.config.Logger.Warn("no coordinator found yet; the worker keeps looking", "worker", s.config.Name, "join", s.config.Join,
 				"members", len(s.gossip.Members()), "gossip", s.GossipAddr())
-		} else if err := s.renewCertificateIfDue(ctx); err != nil {
+			continue
+		}
+		if err := s.renewCertificateIfDue(ctx); err != nil {
 			s.config.Logger.Warn("no certificate", "worker", s.config.Name, "error", err)
 		}
 	}

@@ -28,6 +28,14 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
+// A worker starts in three steps:
+//
+//  1. Reserve validates the configuration, and acquires what must survive a restart of the process: the worker's name,
+//     its certificate folder and its gossip ports.
+//  2. New opens the data roots and the credentials, starts gossip, and creates the agent, which maintains the session
+//     with the leader and runs the leases.
+//  3. Server.Run runs the agent until the worker has drained or is stopped.
+
 // Server is a worker's process.
 type Server struct {
 	config            Config
@@ -49,21 +57,23 @@ func New(ctx context.Context, config Config) (*Server, error) {
 	if err := s.openRootsAndCredentials(); err != nil {
 		return nil, errors.Join(rpc.Errorf(api.Invalid, "%v", err), s.releaseResources())
 	}
-	err := s.startGossip(ctx)
-	if err == nil {
-		err = s.initAgent()
+
+	if err := s.startGossip(ctx); err != nil {
+		return nil, errors.Join(err, s.releaseResources())
 	}
-	if err != nil {
+	if err := s.initAgent(); err != nil {
 		return nil, errors.Join(err, s.releaseResources())
 	}
 	return s, nil
 }
 
-// openRootsAndCredentials opens the data roots and certificates, and parses the network rules.
+// openRootsAndCredentials opens the data roots and certificates, and parses the network rules. It continues after an
+// error, in order to report all errors together.
 func (s *Server) openRootsAndCredentials() error {
 	var rootsErr, networkErr, certStoreErr, tlsErr error
 	s.dataRoots, rootsErr = roots.Open(s.config.DataRoots)
 	s.networkRules, networkErr = network.Parse(s.config.AllowConnect)
+
 	if s.config.CertFolder != "" {
 		s.ownCertificate, certStoreErr = identity.OpenCertStore(s.config.CertFolder, nil)
 	}
@@ -75,6 +85,7 @@ func (s *Server) openRootsAndCredentials() error {
 	if s.certReloader != nil {
 		s.certReloader.StartLogging(s.config.Logger)
 	}
+
 	for _, secret := range s.secretFiles() {
 		path, _ := filepath.Abs(secret.Path)
 		if _, err := s.dataRoots.Real(path); err == nil && s.dataRoots != nil {
@@ -87,7 +98,10 @@ func (s *Server) openRootsAndCredentials() error {
 // secretFiles returns the worker's private files.
 func (s *Server) secretFiles() []box.Secret {
 	c := &s.config
-	secrets := []box.Secret{{What: "private key (--tls-key)", Path: c.TLS.Key}, {What: "gossip key (--gossip-key-file)", Path: c.GossipKeyFile}}
+	secrets := []box.Secret{
+		{What: "private key (--tls-key)", Path: c.TLS.Key},
+		{What: "gossip key (--gossip-key-file)", Path: c.GossipKeyFile},
+	}
 	if c.CertFolder != "" {
 		// Check the folder, because the key in it may not exist yet.
 		secrets[0] = box.Secret{What: "state folder (XDG_STATE_HOME)", Path: c.CertFolder}
@@ -95,24 +109,27 @@ func (s *Server) secretFiles() []box.Secret {
 	for _, key := range s.networkRules.KeyFiles() {
 		secrets = append(secrets, box.Secret{What: "client key (--allow-connect)", Path: key})
 	}
-	return slices.DeleteFunc(append(secrets, c.Programs.Secrets...), func(secret box.Secret) bool { return secret.Path == "" })
+	secrets = append(secrets, c.Programs.Secrets...)
+	return slices.DeleteFunc(secrets, func(secret box.Secret) bool { return secret.Path == "" })
 }
 
-// startGossip starts gossip.
+// startGossip makes the worker a gossip member, unless it uses a tunnel.
 func (s *Server) startGossip(ctx context.Context) (err error) {
 	c := &s.config
 	if c.Tunneled {
 		return nil
 	}
+
 	var readKeys func() ([]byte, error)
 	if c.Keys.HasGossipKeys() {
 		readKeys = s.ownCertificate.ReadGossipKeys
 	}
 	s.gossip, err = gossip.Start(ctx, gossip.Config{
-		Name: c.Name, Incarnation: s.incarnation, Role: gossip.Worker,
-		BindAddress: c.Gossip, BoundSockets: c.GossipPorts, AdvertiseAddress: c.Advertise, SeedAddresses: c.Join, KeyFile: c.GossipKeyFile, TimingProfile: c.GossipProfile,
-		Slots: c.Slots, Zone: c.Zone, Version: c.versionAndBuild(), Resolver: c.Resolver, Logger: c.Logger,
-		ReadKeys: readKeys, WorksWithoutGossip: slices.Equal(c.Join, c.TokenAddresses.Gossip), RequireSameUser: c.requiresSameUserPeers(),
+		Name: c.Name, Incarnation: s.incarnation, Role: gossip.Worker, Slots: c.Slots, Zone: c.Zone, Version: c.versionAndBuild(),
+		BindAddress: c.Gossip, BoundSockets: c.GossipPorts, AdvertiseAddress: c.Advertise,
+		SeedAddresses: c.Join, Resolver: c.Resolver, WorksWithoutGossip: slices.Equal(c.Join, c.TokenAddresses.Gossip),
+		KeyFile: c.GossipKeyFile, ReadKeys: readKeys, RequireSameUser: c.requiresSameUserPeers(),
+		TimingProfile: c.GossipProfile, Logger: c.Logger,
 	})
 	return err
 }
@@ -126,6 +143,7 @@ func (s *Server) initAgent() error {
 	} else if c.requiresSameUserPeers() {
 		credentials = identity.SameUserCredentials()
 	}
+
 	s.coordinatorFinder = newCoordinatorFinder(credentials, s.tokenCoordinatorAddresses, c.Logger)
 	var attachPolicy agent.AttachPolicy // nil with a tunnel, whose other end chooses the coordinator
 	if c.Tunneled {
@@ -137,6 +155,7 @@ func (s *Server) initAgent() error {
 		s.coordinatorFinder.onHomeChanged = c.OnHomeChanged
 		attachPolicy = s.coordinatorFinder
 	}
+
 	gpus, err := gpu.Find(c.GPUDevices)
 	if err != nil {
 		return err
@@ -146,20 +165,27 @@ func (s *Server) initAgent() error {
 		sandbox = new(c.Programs)
 		sandbox.Secrets = s.secretFiles()
 	}
+
 	s.agent, err = agent.New(agent.Config{
-		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes,
-		Labels: c.Labels, Host: c.Host, Zone: c.Zone, Version: c.versionAndBuild(), Incarnation: s.incarnation, NetworkRules: s.networkRules,
-		AttachPolicy:     attachPolicy,
-		DataRoots:        s.dataRoots,
-		AllowCommands:    command.Allowed(c.AllowCommands).WithShells(),
-		Owner:            c.Owner,
-		Sandbox:          sandbox,
-		Functions:        c.Functions,
-		NoSQL:            c.NoSQL,
-		DrainGracePeriod: c.DrainWithin,
-		DialLeader:       func(address string) (agent.Conn, error) { return s.coordinatorFinder.dialAddresses(address) },
-		Dial:             s.dialCoordinator, OpenStore: c.OpenStore, Logger: c.Logger, Supervisor: c.Supervisor, GPUs: gpus, PythonEnvs: c.PythonEnvs,
-		IdleTimeout: c.IdleExit, ExitDeadline: c.Until, OnlyForUsers: c.OnlyFor, ShuffleNetwork: s.shuffleNetwork(), AfterAttempt: c.AfterAttempt,
+		// Identity and resources.
+		Name: c.Name, Incarnation: s.incarnation, Host: c.Host, Zone: c.Zone, Labels: c.Labels, Version: c.versionAndBuild(),
+		Slots: c.Slots, MemoryBytes: c.MemoryBytes, GPUs: gpus, TempDir: c.TempDir, TempBytes: c.TempBytes,
+
+		// What jobs may use.
+		Owner: c.Owner, OnlyForUsers: c.OnlyFor, DataRoots: s.dataRoots, NetworkRules: s.networkRules,
+		AllowCommands: command.Allowed(c.AllowCommands).WithShells(), Sandbox: sandbox,
+		Functions: c.Functions, PythonEnvs: c.PythonEnvs, NoSQL: c.NoSQL,
+
+		// Connections.
+		Dial:           s.dialCoordinator,
+		DialLeader:     func(address string) (agent.Conn, error) { return s.coordinatorFinder.dialAddresses(address) },
+		AttachPolicy:   attachPolicy,
+		OpenStore:      c.OpenStore,
+		ShuffleNetwork: s.shuffleNetwork(),
+
+		// Lifetime and reporting.
+		DrainGracePeriod: c.DrainWithin, IdleTimeout: c.IdleExit, ExitDeadline: c.Until,
+		Supervisor: c.Supervisor, Logger: c.Logger, AfterAttempt: c.AfterAttempt,
 	})
 	return err
 }
@@ -191,5 +217,5 @@ func (s *Server) Agent() *agent.Agent { return s.agent }
 func (s *Server) CertReloader() *identity.Reloader { return s.certReloader }
 
 // Drain stops the worker gracefully, and Run then returns. Waiting batches go back to the coordinator. Running
-// batches get the given grace period; 0 means Config.DrainGracePeriod.
+// batches get the given grace period; 0 means Config.DrainWithin.
 func (s *Server) Drain(within time.Duration) { s.agent.Drain(within) }

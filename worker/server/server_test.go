@@ -34,7 +34,7 @@ type fakeCoordinator struct {
 	requests          chan *workpb.SessionRequest // the messages from all sessions
 	responses         chan *workpb.SessionResponse
 	refusalErr        error       // the error with which new sessions are refused
-	ignoresHeartbeats atomic.Bool // if set, the boss doesn't answer heartbeats
+	ignoresHeartbeats atomic.Bool // if set, the coordinator doesn't answer heartbeats
 	peerAddresses     chan string // the addresses that sessions come from
 
 	listener   net.Listener
@@ -82,8 +82,8 @@ func (b *fakeCoordinator) Session(stream grpc.BidiStreamingServer[workpb.Session
 	}
 }
 
-// startFakeCoordinator starts a fake coordinator. It binds gossip to the address bind, and joins the members at the addresses in
-// join.
+// startFakeCoordinator starts a fake coordinator. It binds gossip to the address bind, and joins the members at the
+// addresses in join.
 func startFakeCoordinator(t *testing.T, bind string, join ...string) *fakeCoordinator {
 	t.Helper()
 	return startFakeCoordinatorWith(t, bind, join)

@@ -17,6 +17,10 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
+// A worker that has a token needs no certificate files. It exchanges the token for a certificate at the leader, and
+// renews the certificate before it expires. The certificate is saved in a folder of the user's state folder, which is
+// named after the worker and locked while the worker runs.
+
 // certFolderPrefix is the start of the name of a worker's certificate folder. The worker's name follows it.
 const certFolderPrefix = "worker-"
 
@@ -30,11 +34,12 @@ func (c Config) enrollWithToken() (Config, *os.File, error) {
 	if c.TLS.Set() {
 		return c, nil, errors.New("--token already provides a certificate: leave out --tls-cert, --tls-key and --tls-ca")
 	}
+
 	token, err := identity.ParseToken(c.Token)
-	if err == nil {
-		err = token.RequirePromisedRole(identity.Worker)
-	}
 	if err != nil {
+		return c, nil, fmt.Errorf("--token: %w", err)
+	}
+	if err := token.RequirePromisedRole(identity.Worker); err != nil {
 		return c, nil, fmt.Errorf("--token: %w", err)
 	}
 	c.Token = ""
@@ -42,13 +47,15 @@ func (c Config) enrollWithToken() (Config, *os.File, error) {
 	if len(c.Join) == 0 {
 		c.Join = c.TokenAddresses.Gossip
 	}
-	if c.Labels[protocol.PoolLabel] != "" {
+
+	if belongsToPool := c.Labels[protocol.PoolLabel] != ""; belongsToPool {
 		c.Keys, err = token.CredentialFiles()
 		if err != nil {
-			err = fmt.Errorf("--token: %w", err)
+			return c, nil, fmt.Errorf("--token: %w", err)
 		}
-		return c, nil, err
+		return c, nil, nil
 	}
+
 	stateFolder, err := store.MakeStateFolder()
 	if err != nil {
 		return c, nil, fmt.Errorf("there is no place for the worker's certificate: %w", err)
@@ -58,6 +65,7 @@ func (c Config) enrollWithToken() (Config, *os.File, error) {
 		return c, nil, err
 	}
 	c.Name = strings.TrimPrefix(filepath.Base(dir), certFolderPrefix)
+
 	cert, err := identity.OpenCertStore(dir, token)
 	if err != nil {
 		// Remove the lock file, and then the folder if it is empty.
@@ -81,17 +89,21 @@ func (c Config) lockCertFolder(stateFolder string) (dir string, lock *os.File, e
 			return "", nil, err
 		}
 		dir = filepath.Join(stateFolder, certFolderPrefix+c.Name)
-		if lock, err = createAndLockFolder(dir); err != nil {
-			err = fmt.Errorf("another worker of the name %s runs here, or its folder can't be used: %w", c.Name, err)
+		lock, err = createAndLockFolder(dir)
+		if err != nil {
+			return "", nil, fmt.Errorf("another worker of the name %s runs here, or its folder can't be used: %w", c.Name, err)
 		}
-		return dir, lock, err
+		return dir, lock, nil
 	}
+
 	existingFolders, err := filepath.Glob(filepath.Join(stateFolder, certFolderPrefix+shortHostName()+"-*"))
 	if err != nil {
 		return "", nil, err
 	}
-	for _, dir := range append(existingFolders, filepath.Join(stateFolder, certFolderPrefix+randomWorkerName())) {
-		if lock, err = createAndLockFolder(dir); err == nil {
+	newFolder := filepath.Join(stateFolder, certFolderPrefix+randomWorkerName())
+	for _, dir := range append(existingFolders, newFolder) {
+		lock, err = createAndLockFolder(dir)
+		if err == nil {
 			return dir, lock, nil
 		}
 	}
@@ -103,6 +115,7 @@ func createAndLockFolder(dir string) (*os.File, error) {
 	if err := durable.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
+
 	f, err := os.OpenFile(filepath.Join(dir, "lock"), os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
 		return nil, err
@@ -129,11 +142,12 @@ func (s *Server) renewCertificateIfDue(ctx context.Context) error {
 	}
 	// Dial the leader, because only the leader signs certificates.
 	leader, _ := s.lastDialedLeader.Load().(string)
-	return s.ownCertificate.RenewIfDue(ctx, s.config.Name, s.config.Logger, func() (identity.CoordinatorConn, error) { return s.coordinatorFinder.dialAnyCoordinator(leader) })
+	dialLeader := func() (identity.CoordinatorConn, error) { return s.coordinatorFinder.dialAnyCoordinator(leader) }
+	return s.ownCertificate.RenewIfDue(ctx, s.config.Name, s.config.Logger, dialLeader)
 }
 
-// tokenCoordinatorAddresses returns the coordinators' addresses that are in the token, or that the last certificate renewal has
-// returned.
+// tokenCoordinatorAddresses returns the coordinators' addresses that are in the token, or that the last certificate
+// renewal has returned.
 func (s *Server) tokenCoordinatorAddresses() []string {
 	if s.ownCertificate == nil {
 		return nil

@@ -17,9 +17,6 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// maxCallsPerRound is how many queued calls the owner serves before it sends the resulting messages.
-const maxCallsPerRound = 64
-
 // eventLoop is the state of the owner goroutine, which is the goroutine that calls Run. It holds the log, and either
 // the leader's state or a standby's replica of the ledger.
 type eventLoop struct {
@@ -133,30 +130,6 @@ func (loop *eventLoop) close() {
 	loop.stepDown(errStopped)
 	if loop.log != nil {
 		loop.log.Close()
-	}
-}
-
-// serveInbox runs an inbox item, followed by further items that are already queued.
-func (loop *eventLoop) serveInbox(item inboxItem) {
-	if loop.leader != nil {
-		loop.leader.advanceClock()
-	}
-	for served := 1; ; served++ {
-		if item.leader == nil || item.leader == loop.leader {
-			item.run()
-		}
-		if item.caller != "" {
-			loop.c.queuedCallBudget.Release(item.caller, 1)
-		}
-		loop.resetWatchdog()
-		if served == maxCallsPerRound {
-			return
-		}
-		select {
-		case item = <-loop.c.inbox:
-		default:
-			return
-		}
 	}
 }
 

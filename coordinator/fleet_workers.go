@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -13,7 +12,6 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/wire"
@@ -21,57 +19,6 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
-
-// ObserveMember passes gossip's current view of a member to the coordinator. Call it for every change, in order. It may
-// block.
-func (c *Coordinator) ObserveMember(m gossip.Member) {
-	c.enqueueInAnyTerm(func() { c.loop.handleMemberUpdate(m) })
-}
-
-func (loop *eventLoop) handleMemberUpdate(m gossip.Member) {
-	loop.recordHandover(m)
-	switch newest := m.Incarnation >= loop.gossipMembers[m.Name].Incarnation; {
-	case newest && m.State == gossip.Unknown:
-		delete(loop.gossipMembers, m.Name)
-	case newest:
-		loop.gossipMembers[m.Name] = m
-	}
-	if m.Role == gossip.Coordinator {
-		loop.handleCoordinatorGossip(m)
-		loop.recheckLeadership()
-	}
-	if loop.leader != nil {
-		loop.leader.handleGossip(m)
-	}
-}
-
-// handleGossip handles news from gossip about a member. For a worker, it passes the gossip state to the ledger. For a
-// coordinator that leads with a different store, it logs a warning.
-func (l *leader) handleGossip(m gossip.Member) {
-	if l.leadsAnotherLog(m) {
-		l.dispatcher.WhenDurable(func() {
-			l.logger.Warn("another coordinator of this cluster uses a different store: jobs and workers are split between the two; "+
-				"stop one of them and restart its workers, or give both the same --store", "name", m.Name, "addresses", m.GRPCAddresses)
-		})
-	}
-	if m.Role == gossip.Worker {
-		l.applyEvent(ledger.GossipStateChanged{Worker: model.WorkerID(m.Name), Incarnation: m.Incarnation, State: gossipStateToProto[m.State]})
-	}
-}
-
-// leadsAnotherLog reports whether a member is the leader of a different store. Usually the log names differ, but a
-// copy of this store has the same log name. The leader of a copy is recognized by its term: in the same store, an
-// equal or higher term would have deposed this leader. So the answer is reliable only after the log has confirmed
-// that this coordinator still leads.
-func (l *leader) leadsAnotherLog(m gossip.Member) bool {
-	return isLiveCoordinator(m) && m.Term > 0 && (m.LogName != l.logName || m.Term >= uint64(l.termFence.Term))
-}
-
-// gossipStateToProto maps the gossip states of a member to the enum that the ledger uses.
-var gossipStateToProto = map[gossip.State]pb.GossipState{
-	gossip.Alive: pb.GossipState_GOSSIP_STATE_ALIVE, gossip.Suspect: pb.GossipState_GOSSIP_STATE_SUSPECT,
-	gossip.Dead: pb.GossipState_GOSSIP_STATE_DEAD, gossip.Left: pb.GossipState_GOSSIP_STATE_LEFT,
-}
 
 // workerInfo is the information about a worker that the leader keeps outside the ledger.
 type workerInfo struct {
@@ -186,19 +133,4 @@ func (l *leader) buildWorkerView(v placement.WorkerView) *pb.Worker {
 		m.Reason = cmp.Or(m.Reason, l.otherLeaderHint(), "it has not attached: its log says why")
 	}
 	return m
-}
-
-// otherLeaderHint returns a hint for the user that a live worker may be attached to another leader. It returns "" if
-// gossip knows no other leader.
-func (l *leader) otherLeaderHint() string {
-	var where []string
-	for _, name := range slices.Sorted(maps.Keys(l.gossipMembers)) {
-		if m := l.gossipMembers[name]; l.leadsAnotherLog(m) {
-			where = append(where, m.GRPCAddresses...)
-		}
-	}
-	if len(where) == 0 {
-		return ""
-	}
-	return fmt.Sprintf("it may be attached to the coordinator at %s, which is in this cluster but uses a different store: stop one of the two, and restart its workers", strings.Join(where, ", "))
 }

@@ -6,12 +6,10 @@ import (
 	"encoding/binary"
 	"log/slog"
 	"math/rand/v2"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger"
@@ -21,9 +19,6 @@ import (
 	"github.com/millrace/millrace/internal/base/connlimit"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/relay"
-	"github.com/millrace/millrace/internal/contract/rpc"
-	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
 // leader is the state of a coordinator during one term as the leader. Any goroutine may use the first group of
@@ -149,152 +144,4 @@ func (l *leader) StepLedger(e ledger.Event) ledger.Decision {
 func (l *leader) flushLogAndSessions() {
 	l.dispatcher.FlushDeferredOrders()
 	l.flushSessions()
-}
-
-// ExecuteOrder carries out an order for the dispatcher.
-func (l *leader) ExecuteOrder(order ledger.Order) {
-	switch e := order.(type) {
-	case ledger.Grant:
-		l.sendGrant(e)
-	case ledger.AcknowledgeOutcome:
-		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
-			out.Acks = append(out.Acks, &workpb.OutcomeAck{Fence: e.Fence.Proto(), RefusalReason: e.RefusalReason})
-		}
-	case ledger.NotifyJobChanged:
-		l.handleJobChanged(e.Job)
-	case ledger.AcknowledgeHeartbeat:
-		l.acknowledgeHeartbeat(e)
-	case ledger.Revoke:
-		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
-			out.Revokes = append(out.Revokes, &workpb.Revoke{Fence: e.Fence.Proto(), OnlyIfQueued: e.OnlyIfQueued, Reason: e.Reason})
-		}
-	case ledger.AcceptSession:
-		l.handleAttached(e)
-	case ledger.RefuseSession:
-		l.refuseSession(e)
-	case ledger.PermitCalls:
-		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
-			out.GrantedPermits = append(out.GrantedPermits, &workpb.RatePermits{Job: uint64(e.Job), Step: e.Step, Calls: uint32(e.Calls)})
-		}
-	case ledger.MigrateOutputs:
-		l.logger.Warn("a worker can't exchange outputs with another worker, which moves them to the store: check --exchange-port and the firewalls of both",
-			"reporter", string(e.ReportedBy), "worker", string(e.Worker), "job", l.jobIDs.format(e.Job))
-		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
-			out.JobsToMigrate = append(out.JobsToMigrate, uint64(e.Job))
-		}
-	case ledger.RepairOutput:
-		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
-			out.ObjectsToRepair = append(out.ObjectsToRepair, e.Object)
-		}
-	case ledger.DropShuffleCopy:
-		l.ExecuteOrder(ledger.DropLocalOutputs{Worker: e.Worker, Objects: []string{output.Name(e.Range.Proto(), e.Fence.Proto())}})
-	case ledger.DropLocalOutputs:
-		if s := l.sessions[e.Worker]; s != nil {
-			out := l.pendingMessageFor(e.Worker, s.id)
-			out.LocalOutputsToDrop = append(out.LocalOutputsToDrop, e.Objects...)
-		}
-	case ledger.AnnounceStageEnded:
-		l.handleStageEnded(e)
-	case ledger.DrainWorker:
-		l.sendDrainOrder(e)
-	case ledger.NotifyWorkerChanged:
-		l.handleWorkerChanged(e.Worker)
-	case ledger.ReportLostBatch:
-		l.logger.Warn("batch lost", "job", l.jobIDs.format(e.Job), "batch", e.Batch, "attempt", e.Attempt,
-			"worker", string(e.Worker), "reason", e.Reason)
-	case ledger.AnnounceJobEnded:
-		l.handleJobEnded(e)
-	case ledger.AnnounceJobForgotten:
-		l.handleJobForgotten(e)
-	case ledger.SpillOutputs:
-		l.housekeeper.spillOutputs(e)
-	default:
-		l.housekeeper.handleCleanupOrder(order)
-	}
-}
-
-// pendingMessageFor returns the message that collects a session's next orders, or nil if the session has ended. Orders for an
-// ended session can be dropped, because the worker catches up when it attaches again.
-func (l *leader) pendingMessageFor(worker model.WorkerID, sessionID model.SessionID) *workpb.SessionResponse {
-	s := l.sessions[worker]
-	if s == nil || s.id != sessionID {
-		return nil
-	}
-	if s.pendingMessage == nil {
-		s.pendingMessage = &workpb.SessionResponse{}
-		l.sessionsToFlush = append(l.sessionsToFlush, s)
-	}
-	return s.pendingMessage
-}
-
-// flushSessions moves each session's next message into its outbox.
-func (l *leader) flushSessions() {
-	for i, s := range l.sessionsToFlush {
-		if err := s.outbox.Put(s.pendingMessage); err != nil {
-			s.endWithError(rpc.Errorf(api.Full, "worker %s: %v", s.worker, err))
-		}
-		s.pendingMessage = nil
-		l.sessionsToFlush[i] = nil
-	}
-	l.sessionsToFlush = l.sessionsToFlush[:0]
-}
-
-// sendGrant sends a lease to a worker. It omits the job context and the inputs if the worker already has them; see
-// sentJobData.
-func (l *leader) sendGrant(e ledger.Grant) {
-	lease := e.Lease
-	l.notifyPartner(lease)
-	out := l.pendingMessageFor(e.Worker, e.Session)
-	sj := l.ledger.State().Job(model.JobID(lease.Range.Job))
-	if out == nil {
-		return
-	}
-	s := l.sessions[e.Worker]
-	j := l.getOrCreateJobEntry(sj.ID)
-	shared := j.cachedStageContext(int(lease.Range.Stage), sj, l.ledger.State().Job(model.JobID(sj.Settings.ReplacedJob)))
-	sent := l.trackJobInSession(s, sj.ID)
-	hasContext := sent.hasContext(shared.Digest)
-	if !hasContext {
-		// The pending message announces the end of this job, which has been retried since. Flush that message, so
-		// that it arrives before the new grant.
-		if slices.Contains(out.EndedJobs, uint64(sj.ID)) {
-			l.flushSessions()
-			out = l.pendingMessageFor(e.Worker, e.Session)
-		}
-		out.JobContexts = append(out.JobContexts, shared)
-	}
-	sent.contextDigestsByStage[lease.Range.Stage] = shared.Digest
-	lease.ContextDigest = shared.Digest
-	inputs := newSharedInputsKey(lease, sj)
-	lease.ReusesInputs = hasContext && inputs == sent.lastSharedInputs && inputs != sharedInputsKey{}
-	sent.lastSharedInputs = inputs
-	if lease.ReusesInputs {
-		lease.Inputs = nil
-		lease.TableOutputs = nil
-	}
-	out.Grants = append(out.Grants, s.leaseSigner.sign(lease))
-	if l.logger.Enabled(context.Background(), slog.LevelDebug) {
-		l.logger.Debug("lease granted", "job", j.name, "batch", lease.Batch, "attempt", lease.Attempt,
-			"stage", lease.Range.Stage, "worker", string(e.Worker), "lease", lease.Fence.LeaseNumber)
-	}
-}
-
-// notifyPartner tells a lease's partner to accept copies for the job, unless it has been told in this session.
-func (l *leader) notifyPartner(lease *workpb.Lease) {
-	s := l.sessions[model.WorkerID(lease.Partner.GetWorker())]
-	if s == nil {
-		return
-	}
-	job := lease.Range.Job
-	sent := l.trackJobInSession(s, model.JobID(job))
-	if sent.isPartner {
-		return
-	}
-
-	sent.isPartner = true
-	if slices.Contains(s.pendingMessage.GetEndedJobs(), job) { // the job has been retried since; see reopensEndedJob
-		l.flushSessions()
-	}
-	out := l.pendingMessageFor(s.worker, s.id)
-	out.PartnerJobs = append(out.PartnerJobs, job)
 }

@@ -3,11 +3,8 @@ package coordinator
 import (
 	"bytes"
 	"context"
-	"crypto/rand"
-	"crypto/sha256"
 	"errors"
 	"fmt"
-	"strings"
 	"sync"
 	"time"
 
@@ -29,50 +26,6 @@ const (
 	// abandonStoreOpAfter is how long to retry an operation that has an abandon function.
 	abandonStoreOpAfter = 10 * time.Minute
 )
-
-// storeProbePrefix is the prefix of store probes.
-const storeProbePrefix = "probe/"
-
-// createStoreProbe creates the store probe. A worker that opens the store directly looks for this object to verify that
-// it has the right store. createStoreProbe also deletes this coordinator's earlier probes. A failed write is retried in
-// the background, and workers reach the store through the coordinator until it succeeds.
-func (c *Coordinator) createStoreProbe(ctx context.Context) {
-	if c.config.StoreURL == "" {
-		return
-	}
-	ownPrefix := fmt.Sprintf("%s%x/", storeProbePrefix, sha256.Sum256([]byte(c.config.Address)))
-	try := func(timeout time.Duration) error {
-		ctx, cancel := context.WithTimeout(ctx, timeout)
-		defer cancel()
-		name := ownPrefix + rand.Text()
-		err := errors.Join(store.DeleteAll(ctx, c.config.Store, ownPrefix), c.config.Store.Create(ctx, name, strings.NewReader(name)))
-		if err == nil {
-			c.storeProbeName.Store(name)
-		}
-		return err
-	}
-	err := try(firstStoreProbeTimeout)
-	if err == nil || ctx.Err() != nil {
-		return
-	}
-	c.config.Logger.Warn("workers reach the store only through this coordinator, until it accepts a write", "error", err)
-	c.goroutines.tryGo(func() {
-		for pause := minStoreBackoff; try(storeProbeRetryTimeout) != nil; pause = min(2*pause, maxStoreBackoff) {
-			select {
-			case <-time.After(pause):
-			case <-ctx.Done():
-				return
-			}
-		}
-		c.config.Logger.Info("the store has accepted a write, so workers may use it directly")
-	})
-}
-
-// currentStoreProbe returns the name of the object that createStoreProbe has written, or "" if the object doesn't exist yet.
-func (c *Coordinator) currentStoreProbe() string {
-	name, _ := c.storeProbeName.Load().(string)
-	return name
-}
 
 // housekeeper runs the leader's background operations on the store. A failed operation is put at the end of its
 // queue after a pause, so that it doesn't hold up other operations.

@@ -1,0 +1,97 @@
+package coordinator
+
+import (
+	"context"
+
+	"github.com/millrace/millrace/coordinator/admission"
+)
+
+// inboxCapacity is how many calls may wait for the owner goroutine. When the inbox is full, clients and workers wait
+// for room, and are admitted in the order in which they arrived.
+const inboxCapacity = 4_096
+
+// maxQueuedCalls is how many client calls may be in the inbox or in line for it. Clients share these places fairly, and
+// the messages of workers' sessions take none of them.
+const maxQueuedCalls = 64
+
+// inboxItem is a function for the owner goroutine to call.
+type inboxItem struct {
+	// leader is the term in which the item was queued. The item is dropped if that term has ended. If leader is
+	// nil, the item runs in any term.
+	leader *leader
+	run    func()
+	// caller is the caller whose share of queuedCallBudget this item uses. It may be empty.
+	caller string
+}
+
+// enqueue queues f to run in the owner goroutine during this term. It blocks while the inbox is full.
+func (l *leader) enqueue(ctx context.Context, f func()) error {
+	return l.sendToInbox(ctx, inboxItem{leader: l, run: f})
+}
+
+// enqueueUncancellable is like post, but ignores cancellation. It is for cleanup that must run even after the gRPC call has
+// ended.
+func (l *leader) enqueueUncancellable(f func()) {
+	// Ignore the error: post fails only when the term is over.
+	_ = l.enqueue(context.Background(), f)
+}
+
+// enqueueForClient is like post, but first takes one of the clients' places.
+func (l *leader) enqueueForClient(ctx context.Context, f func()) error {
+	caller := admission.CallerName(ctx)
+	if err := l.c.queuedCallBudget.Acquire(ctx, caller, 1); err != nil {
+		return err
+	}
+	err := l.sendToInbox(ctx, inboxItem{l, f, caller})
+	if err != nil {
+		l.c.queuedCallBudget.Release(caller, 1)
+	}
+	return err
+}
+
+func (l *leader) sendToInbox(ctx context.Context, item inboxItem) error {
+	select {
+	case l.c.inbox <- item:
+		return nil
+	case <-l.termCtx.Done():
+		return context.Cause(l.termCtx)
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+}
+
+// enqueueInAnyTerm queues f to run in the owner goroutine, whether or not this coordinator leads. It blocks while the inbox is
+// full.
+func (c *Coordinator) enqueueInAnyTerm(f func()) {
+	select {
+	case c.inbox <- inboxItem{run: f}:
+	case <-c.loopStopped:
+	}
+}
+
+// maxCallsPerRound is how many queued calls the owner serves before it sends the resulting messages.
+const maxCallsPerRound = 64
+
+// serveInbox runs an inbox item, followed by further items that are already queued.
+func (loop *eventLoop) serveInbox(item inboxItem) {
+	if loop.leader != nil {
+		loop.leader.advanceClock()
+	}
+	for served := 1; ; served++ {
+		if item.leader == nil || item.leader == loop.leader {
+			item.run()
+		}
+		if item.caller != "" {
+			loop.c.queuedCallBudget.Release(item.caller, 1)
+		}
+		loop.resetWatchdog()
+		if served == maxCallsPerRound {
+			return
+		}
+		select {
+		case item = <-loop.c.inbox:
+		default:
+			return
+		}
+	}
+}

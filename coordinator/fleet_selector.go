@@ -1,0 +1,106 @@
+package coordinator
+
+import (
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/rpc"
+)
+
+// Limits of operators' requests.
+const (
+	maxSelectorNames  = 10_000
+	maxSuggestedNames = 8
+)
+
+// checkSelector validates a selector.
+func checkSelector(selector *pb.WorkerSelector) error {
+	switch {
+	case len(selector.GetNames()) == 0 && len(selector.GetLabels()) == 0:
+		return rpc.Errorf(api.Invalid, "the request names no worker: give names, or labels that they carry")
+	case len(selector.GetNames()) > maxSelectorNames:
+		return rpc.Errorf(api.Invalid, "the request names %d workers; at most %d are allowed", len(selector.GetNames()), maxSelectorNames)
+	case len(selector.GetLabels()) > jobspec.MaxLabels:
+		return rpc.Errorf(api.Invalid, "the request names %d labels; at most %d are allowed", len(selector.GetLabels()), jobspec.MaxLabels)
+	}
+	return nil
+}
+
+// selectableWorkers returns the workers that can take an operator's order. A dead worker is left out unless it is cordoned,
+// because a cordon outlives its worker.
+func (l *leader) selectableWorkers() []placement.WorkerView {
+	return slices.DeleteFunc(l.ledger.WorkerViews(l.now), func(v placement.WorkerView) bool {
+		_, dead := l.ledger.DeadWorkerView(v.Worker.ID, l.now)
+		return dead && !v.IsCordoned
+	})
+}
+
+// selectWorkers returns the workers that match a selector, sorted by name. A name that matches no worker is treated as
+// a host name, and selects all workers on that host.
+func selectWorkers(selector *pb.WorkerSelector, workers []placement.WorkerView) ([]model.WorkerID, error) {
+	named := make(map[model.WorkerID]bool)
+	for _, name := range selector.GetNames() {
+		named[model.WorkerID(name)] = true
+	}
+	hosts := maps.Clone(named)
+	for _, v := range workers {
+		delete(hosts, v.Worker.ID)
+	}
+	// Absent workers have an empty host name, which must not match any selector.
+	delete(hosts, "")
+	var ids []model.WorkerID
+	for _, v := range workers {
+		if host := model.WorkerID(v.Host); named[v.Worker.ID] || hosts[host] || matchesLabels(v.Labels, selector.GetLabels()) {
+			ids = append(ids, v.Worker.ID)
+			delete(named, v.Worker.ID)
+			if hosts[host] {
+				delete(named, host)
+			}
+		}
+	}
+	for _, name := range selector.GetNames() {
+		if named[model.WorkerID(name)] {
+			return nil, rpc.Errorf(api.NotFound, "there is no worker %q, or it is dead; %s", protocol.Clip(name, maxQuotedNameBytes), suggestWorkerNames(name, workers))
+		}
+	}
+	return ids, nil
+}
+
+// matchesLabels reports whether the map has contains every entry of the map labels. It returns false if labels is empty.
+func matchesLabels(workerLabels, labels map[string]string) bool {
+	return len(labels) > 0 && needs.Includes(workerLabels, labels)
+}
+
+// suggestWorkerNames returns a suggestion for a mistyped worker name. It lists the workers whose names share the longest
+// prefix with that name.
+func suggestWorkerNames(name string, workers []placement.WorkerView) string {
+	if len(workers) == 0 {
+		return "none is known"
+	}
+	names := make([]string, len(workers))
+	for i, v := range workers {
+		names[i] = string(v.Worker.ID)
+	}
+	slices.SortStableFunc(names, func(a, b string) int { return commonPrefixLength(name, b) - commonPrefixLength(name, a) })
+	if len(names) > maxSuggestedNames {
+		return "similar names are " + strings.Join(names[:maxSuggestedNames], ", ")
+	}
+	return "known are " + strings.Join(names, ", ")
+}
+
+// commonPrefixLength returns the length of the common prefix of two strings.
+func commonPrefixLength(a, b string) int {
+	n := 0
+	for n < min(len(a), len(b)) && a[n] == b[n] {
+		n++
+	}
+	return n
+}

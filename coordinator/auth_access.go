@@ -49,47 +49,55 @@ type ownership struct {
 }
 
 func ownershipFromSettings(s *facts.JobSettings) ownership {
-	return ownership{s.User, s.Groups, s.ReadOnce}
+	return ownership{user: s.User, groups: s.Groups, isReadOnce: s.ReadOnce}
 }
 
 // allows reports whether the caller may perform an action on a job. Without TLS, every caller may.
-func (a Access) allows(ctx context.Context, owner ownership, act jobAction) bool {
-	caller, secured := identity.PeerFromContext(ctx)
-	switch {
-	case !secured, a == AccessAll, caller.Has(identity.Operator), caller.Name == owner.user:
-		return true
-	case a == AccessRead && (act == actionView || act == actionReadResult && !owner.isReadOnce):
+func (a Access) allows(ctx context.Context, owner ownership, action jobAction) bool {
+	caller, usesTLS := identity.PeerFromContext(ctx)
+	if !usesTLS || a == AccessAll {
 		return true
 	}
-	return slices.ContainsFunc(owner.groups, func(g string) bool { return slices.Contains(caller.Groups, g) })
+	if caller.Has(identity.Operator) || caller.Name == owner.user {
+		return true
+	}
+
+	// Reading a read-once result would take it away from its owner, so that counts as a modification.
+	isReadOnly := action == actionView || action == actionReadResult && !owner.isReadOnce
+	if a == AccessRead && isReadOnly {
+		return true
+	}
+	return slices.ContainsFunc(owner.groups, func(group string) bool { return slices.Contains(caller.Groups, group) })
 }
 
 // isCallerAllowed reports whether the caller may perform an action on a job in the ledger. See Access.allows.
-func (l *leader) isCallerAllowed(ctx context.Context, j *state.Job, act jobAction) bool {
-	return l.c.config.Access.allows(ctx, ownershipFromSettings(j.Settings), act)
+func (l *leader) isCallerAllowed(ctx context.Context, j *state.Job, action jobAction) bool {
+	return l.c.config.Access.allows(ctx, ownershipFromSettings(j.Settings), action)
 }
 
 // authorizeJob returns an error unless the caller may perform an action on a job.
-func (l *leader) authorizeJob(ctx context.Context, id model.JobID, act jobAction) error {
+func (l *leader) authorizeJob(ctx context.Context, id model.JobID, action jobAction) error {
 	value, known := l.jobOwners.Load(id)
 	if !known {
+		// Go through the event loop, which confirms that this coordinator still leads. A newer leader may know the job.
 		_, err := callLoop(ctx, l, func() (any, error) { return nil, l.jobNotFoundError(id) })
 		return err
 	}
+
 	owner := value.(ownership)
-	if l.c.config.Access.allows(ctx, owner, act) {
+	if l.c.config.Access.allows(ctx, owner, action) {
 		return nil
 	}
 	return rpc.Errorf(api.Forbidden, "job %s belongs to %s: ask them or an operator (the coordinator's --access is %s)",
 		l.jobIDs.format(id), owner.user, l.c.config.Access)
 }
 
-// identifySubmitter returns the owner of a new job. The user name comes from the client's certificate, or from the request
-// if there is no certificate.
+// identifySubmitter returns the owner of a new job. The user name comes from the client's certificate, or from the
+// request if there is no certificate.
 func identifySubmitter(ctx context.Context, r *pb.SubmitJobRequest) (ownership, error) {
-	caller, secured := identity.PeerFromContext(ctx)
+	caller, usesTLS := identity.PeerFromContext(ctx)
 	switch {
-	case !secured:
+	case !usesTLS:
 		return ownership{user: r.GetUser()}, nil
 	case caller.Name == "" || len(caller.Name) > maxNameBytes:
 		return ownership{}, rpc.Errorf(api.Forbidden, "the name in the certificate (CN) has %d bytes; a user name must have 1 to %d", len(caller.Name), maxNameBytes)

@@ -12,33 +12,42 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A ban locks out every caller whose credentials carry a certain name. The ledger logs the banned names, so that they
+// survive a failover. The leader also copies them to Config.Bans, against which calls are checked, and sends them to
+// the workers.
+
 // maxBans is how many names can be banned at a time.
 const maxBans = 10_000
 
 // Ban bans a name, or lifts the ban. Standbys read the change from the log.
 func (s *fleetService) Ban(ctx context.Context, r *pb.BanRequest) (*pb.BanResponse, error) {
 	name := r.GetName()
-	switch caller, secured := identity.PeerFromContext(ctx); {
+	caller, usesTLS := identity.PeerFromContext(ctx)
+	switch {
 	case name == "" || len(name) > maxNameBytes:
 		return nil, rpc.Errorf(api.Invalid, "the name has %d bytes; it must have 1 to %d", len(name), maxNameBytes)
-	case !secured:
+	case !usesTLS:
 		return nil, rpc.Errorf(api.Conflict, "bans need certificates, and this coordinator has none: start it with --pki")
 	case !r.GetLift() && slices.Contains(caller.Names(), name):
 		return nil, rpc.Errorf(api.Conflict, "banning %s would lock you out: use another operator's certificate", name)
 	}
+
 	return callLoopAsLeader(ctx, s.c, func(l *leader) (*pb.BanResponse, error) {
-		switch banned := l.ledger.State().BannedCredentials; {
+		banned := l.ledger.State().BannedCredentials
+		switch {
 		case r.GetLift() && !slices.Contains(banned, name):
 			return nil, rpc.Errorf(api.NotFound, "%s is not banned; millrace admin ban --list shows the banned names", name)
 		case !r.GetLift() && len(banned) >= maxBans:
 			return nil, rpc.Errorf(api.Full, "%d names are banned already: unban names whose certificates have expired", maxBans)
 		}
+
 		l.applyEvent(ledger.NameBanned{Name: name, Banned: !r.GetLift()})
 		bans := l.buildBansMessage()
 		for _, attached := range l.sessions {
 			l.pendingMessageFor(attached.worker, attached.id).Bans = bans
 		}
-		return &pb.BanResponse{Closed: uint32(s.c.config.Bans.Set(l.ledger.State().BannedCredentials))}, nil
+		closedCount := s.c.config.Bans.Set(l.ledger.State().BannedCredentials) // closes the connections of banned callers
+		return &pb.BanResponse{Closed: uint32(closedCount)}, nil
 	})
 }
 

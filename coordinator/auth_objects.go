@@ -7,6 +7,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -15,17 +16,24 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
+// Workers and clients can reach the store through the coordinator, and this file decides which objects they may use. A
+// worker runs users' code, so it is not trusted with the whole store. It presents a signed lease with each call, which
+// covers only the objects that the lease's batch needs. The exception is a partner: a worker that keeps the second
+// copy of another worker's output, and therefore has no lease for it.
+
 // authorizeObject authorizes a call to StoreService. A client may read an object if it may see the job or bookmark
 // that owns the object. A worker needs a signed lease that covers the object, unless it is the object's partner.
 func (c *Coordinator) authorizeObject(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
-	peer, secured := identity.PeerFromContext(ctx)
-	if !secured || op == remote.Read && peer.Has(identity.Operator) {
+	peer, usesTLS := identity.PeerFromContext(ctx)
+	if !usesTLS || op == remote.Read && peer.Has(identity.Operator) {
 		return nil
 	}
 	l, err := c.requireLeader(ctx)
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
+	}
+
+	switch {
 	case peer.Has(identity.Worker) && isPartnerClaim(lease):
 		return c.authorizePartner(ctx, op, object, lease)
 	case peer.Has(identity.Worker) && c.signerForCaller(ctx, lease.GetWorker()).hasValidSignature(lease):
@@ -48,28 +56,33 @@ func (c *Coordinator) authorizePartner(ctx context.Context, op remote.Op, object
 	if err != nil {
 		return err
 	}
+
 	peer, _ := identity.PeerFromContext(ctx)
 	worker := model.WorkerID(claim.GetWorker())
 	return l.checkOnEventLoop(ctx, func() error {
-		state := l.ledger.State()
-		isPartner := state.CertificateForWorker(worker) == peer.Name && state.IsPartnerForOutput(worker, model.RangeFromProto(claim.GetRange()), object)
-		if !isPartner || op != remote.Create && op != remote.Read {
+		logged := l.ledger.State()
+		isPartner := logged.CertificateForWorker(worker) == peer.Name &&
+			logged.IsPartnerForOutput(worker, model.RangeFromProto(claim.GetRange()), object)
+		isAllowedOp := op == remote.Create || op == remote.Read
+		if !isPartner || !isAllowedOp {
 			return rpc.Errorf(api.Forbidden, "worker %.63s needs a lease with a valid signature to %s %s", worker, op, object)
 		}
 		return nil
 	})
 }
 
-// authorizeShuffleRead checks whether a worker may read an output that another worker holds. It applies the same rules as
-// authorizeObject does for a read from the store.
+// authorizeShuffleRead checks whether a worker may read an output that another worker holds. It applies the same rules
+// as authorizeObject does for a read from the store.
 func (c *Coordinator) authorizeShuffleRead(ctx context.Context, r *workpb.CheckReaderRequest) error {
 	lease := r.GetLease()
 	if err := c.config.Bans.Check(identity.Peer{Name: r.GetCertificateName(), Token: r.GetTokenName()}); err != nil {
 		return err
 	}
-	if !(leaseSigner{c.config.LeaseKeys, r.GetCertificateName(), lease.GetWorker()}).hasValidSignature(lease) {
+	signer := leaseSigner{keys: c.config.LeaseKeys, certificateName: r.GetCertificateName(), worker: lease.GetWorker()}
+	if !signer.hasValidSignature(lease) {
 		return rpc.Errorf(api.Forbidden, "a worker needs a lease with a valid signature to read %s", r.GetName())
 	}
+
 	l, err := c.requireLeader(ctx)
 	if err != nil {
 		return err
@@ -77,23 +90,26 @@ func (c *Coordinator) authorizeShuffleRead(ctx context.Context, r *workpb.CheckR
 	return l.authorizeByLease(ctx, lease, remote.Read, r.GetName())
 }
 
-// authorizeByLease runs checkLeaseCovers in the owner goroutine. If the object is part of a bookmark, it also checks who
+// authorizeByLease runs checkLeaseCovers in the event loop. If the object is part of a bookmark, it also checks who
 // owns the bookmark.
 func (l *leader) authorizeByLease(ctx context.Context, lease *workpb.LeaseProof, op remote.Op, object string) error {
-	err := l.checkOnEventLoop(ctx, func() error { return l.checkLeaseCovers(lease, op, object) })
-	if id := bookmark.IDOf(object); id != "" && err == nil {
+	if err := l.checkOnEventLoop(ctx, func() error { return l.checkLeaseCovers(lease, op, object) }); err != nil {
+		return err
+	}
+	if id := bookmark.IDOf(object); id != "" {
 		return l.checkBookmarkOwner(ctx, id, model.JobID(lease.GetRange().GetJob()))
 	}
-	return err
+	return nil
 }
 
-// checkOnEventLoop runs the given permission check in the owner goroutine, and returns its result.
+// checkOnEventLoop runs the given permission check in the event loop, and returns its result. Unlike callLoop, it
+// doesn't wait for the log.
 func (l *leader) checkOnEventLoop(ctx context.Context, check func() error) error {
 	result := make(chan error, 1)
 	if err := l.enqueue(ctx, func() { result <- check() }); err != nil {
 		return toClientError(err)
 	}
-	select { // don't use ask, which would wait for the log
+	select {
 	case err := <-result:
 		return err
 	case <-l.termCtx.Done():
@@ -104,32 +120,43 @@ func (l *leader) checkOnEventLoop(ctx context.Context, check func() error) error
 // checkLeaseCovers returns an error unless a signed lease allows an operation on an object.
 // The lease may have expired, because a late outcome can still count.
 func (l *leader) checkLeaseCovers(lease *workpb.LeaseProof, op remote.Op, object string) error {
-	state := l.ledger.State()
+	logged := l.ledger.State()
 	fence := model.FenceFromProto(lease.GetFence())
 	batch := model.RangeFromProto(lease.GetRange())
-	job := state.Job(batch.Job)
-	known := job != nil && fence.LogID == l.termFence.LogID && state.HasRequiredFacts(fence)
-	running := known && !job.Phase.HasEnded()
+	job := logged.Job(batch.Job)
+	isKnown := job != nil && fence.LogID == l.termFence.LogID && logged.HasRequiredFacts(fence)
+	isRunning := isKnown && !job.Phase.HasEnded()
 	isOwnOutput := object == output.Name(lease.GetRange(), lease.GetFence()) ||
 		object == output.Name(output.Letters(lease.GetRange()), lease.GetFence())
+
 	var covered bool
 	switch {
 	case bookmark.IDOf(object) != "":
-		covered = running && leaseCoversBookmark(job, batch.Stage, op, object)
-	// A job may read its own objects. A new stream may also read the objects of the job that it replaces, because
-	// it starts from that job's checkpoint.
+		covered = isRunning && leaseCoversBookmark(job, batch.Stage, op, object)
 	case op == remote.Read:
-		objectJob := model.JobID(output.JobOf(object))
-		covered = running && (objectJob == batch.Job || objectJob != 0 && uint64(objectJob) == job.Settings.ReplacedJob && job.LatestCheckpoint() == nil)
-	// Log pages may be created even after the job has ended, because the last page arrives late.
+		covered = isRunning && mayReadObjectsOf(job, model.JobID(output.JobOf(object)))
 	case op == remote.Create:
-		isOwnFileList := lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN && object == output.FileListName(lease.GetRange(), lease.GetFence())
-		covered = running && (isOwnOutput || isOwnFileList) || known && path.Dir(object)+"/" == output.LogPrefix(uint64(batch.Job))
+		isOwnFileList := lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN &&
+			object == output.FileListName(lease.GetRange(), lease.GetFence())
+		covered = isRunning && (isOwnOutput || isOwnFileList)
+		if !covered && isKnown {
+			// Log pages may be created even after the job has ended, because the last page arrives late.
+			covered = path.Dir(object)+"/" == output.LogPrefix(uint64(batch.Job))
+		}
 	case op == remote.Delete:
-		covered = isOwnOutput && !state.ReferencesOutput(batch, object) && !state.ReferencesDeadLetterObject(batch.Job, object)
+		// A worker may delete its own output only if the ledger has not accepted it.
+		covered = isOwnOutput && !logged.ReferencesOutput(batch, object) && !logged.ReferencesDeadLetterObject(batch.Job, object)
 	}
+
 	if !covered {
 		return rpc.Errorf(api.Forbidden, "worker %s may not %s %s: its lease does not cover that object, or its job has ended", lease.GetWorker(), op, object)
 	}
 	return nil
+}
+
+// mayReadObjectsOf reports whether a job may read the objects of the job with the given ID. A job may read its own
+// objects. A new stream may also read those of the job that it replaces, until it has a checkpoint of its own.
+func mayReadObjectsOf(job *state.Job, id model.JobID) bool {
+	isReplacedJob := id != 0 && uint64(id) == job.Settings.ReplacedJob
+	return id == job.ID || isReplacedJob && job.LatestCheckpoint() == nil
 }

@@ -21,7 +21,7 @@ import (
 // A program may print its environment, including secrets, and people save and share web pages. So before a text
 // about a job goes to a web page, it is searched for the secrets in the job's spec.
 
-// specRef is a reference through which a job's spec can be read outside the owner goroutine.
+// specRef is a reference through which a job's spec can be read outside the event loop.
 type specRef struct {
 	id         model.JobID
 	inlineSpec []byte
@@ -31,7 +31,7 @@ type specRef struct {
 }
 
 func newSpecRef(j *state.Job) specRef {
-	return specRef{j.ID, j.EncodedSpec, j.SpecOverflow(), j.Settings}
+	return specRef{id: j.ID, inlineSpec: j.EncodedSpec, overflow: j.SpecOverflow(), settings: j.Settings}
 }
 
 // extractSecrets returns the secrets in the job's spec. It includes the secrets of earlier versions of the spec, which
@@ -56,15 +56,17 @@ type cachedSecrets struct {
 
 // loadSecrets returns a job's secrets. It reads the spec only the first time.
 func (l *leader) loadSecrets(ctx context.Context, ref specRef) (mask.Secrets, error) {
-	if known, ok := l.jobSecrets.Load(ref.id); ok && known.(cachedSecrets).settings == ref.settings {
-		return known.(cachedSecrets).secrets, nil
+	if cached, ok := l.jobSecrets.Load(ref.id); ok && cached.(cachedSecrets).settings == ref.settings {
+		return cached.(cachedSecrets).secrets, nil
 	}
+
 	spec, err := l.readSpec(ctx, ref)
 	if err != nil {
 		return nil, storeReadError(err)
 	}
 	secrets := ref.extractSecrets(spec)
-	l.jobSecrets.Store(ref.id, cachedSecrets{ref.settings, secrets})
+	l.jobSecrets.Store(ref.id, cachedSecrets{settings: ref.settings, secrets: secrets})
+
 	// If the job was forgotten meanwhile, remove the entry that was just cached.
 	if _, kept := l.jobOwners.Load(ref.id); !kept {
 		l.jobSecrets.Delete(ref.id)
@@ -81,15 +83,15 @@ func (l *leader) loadSecretsByID(ctx context.Context, id model.JobID) (mask.Secr
 	return l.loadSecrets(ctx, ref)
 }
 
-// secretGuardWriter is a resultWriter that keeps secrets out of stale reads, which web pages use. It fails the read at the
-// first frame that contains a secret, because masking the secret would corrupt encoded records.
+// secretGuardWriter is a resultWriter that keeps secrets out of stale reads, which web pages use. It fails the read at
+// the first frame that contains a secret, because masking the secret would corrupt encoded records.
 type secretGuardWriter struct {
 	resultWriter
 	secrets mask.Secrets
 }
 
 func (w secretGuardWriter) writeHeader(info *resultInfo) error {
-	if info.hasParquetRowGroups && len(w.secrets) > 0 { // take can't see a secret in compressed data
+	if info.hasParquetRowGroups && len(w.secrets) > 0 { // writeFrame can't see a secret in compressed data
 		return errMayRevealSecret
 	}
 	return w.resultWriter.writeHeader(info)
@@ -119,19 +121,20 @@ func maskSecretsIfStale[M proto.Message](ctx context.Context, l *leader, id mode
 	}
 }
 
-// maxFormerSecretBytes limits the bytes of Settings.former_secrets. The most recent secrets are kept.
+// maxFormerSecretBytes limits the bytes of JobSettings.FormerSecrets. The most recent secrets are kept.
 const maxFormerSecretBytes = 16 << 10
 
 // mergeFormerSecrets returns a job's former secrets after a retry has changed its spec. The result combines the secrets
 // of the old spec with the existing list, and omits the secrets that the new spec still contains.
 func mergeFormerSecrets(former []string, before, after *pb.JobSpec) []string {
-	current := map[string]bool{}
-	remainingBytes := maxFormerSecretBytes
 	// Build a set for fast lookups. Each line of a value counts as a secret, so there may be millions of them.
+	current := map[string]bool{}
 	for _, secret := range mask.Of(after) {
 		current[secret] = true
 	}
+
 	var kept []string
+	remainingBytes := maxFormerSecretBytes
 	for _, secret := range slices.Concat([]string(mask.Of(before)), former) {
 		if len(secret) <= remainingBytes && !current[secret] {
 			// Clone the secret. It is a substring, and would keep the whole original string in memory.

@@ -18,6 +18,10 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
+// A job's environment variables often contain credentials, which should not stay on disk once the job no longer needs
+// them. Their values can be in the job's spec, and also in anything that a program printed: failures, reports about
+// records, and log pages. This file removes them from the spec, and masks them everywhere else.
+
 // eraseEnvVariables removes the environment variables from the state and the stored objects of a job that can't run
 // again. The log still contains the variables, so the caller must then replace the log with a snapshot.
 func eraseEnvVariables(ctx context.Context, jobStore store.Store, j *state.Job) error {
@@ -25,31 +29,41 @@ func eraseEnvVariables(ctx context.Context, jobStore store.Store, j *state.Job) 
 	if err != nil {
 		return err
 	}
+
 	secrets := mask.Of(whole.Spec).With(j.Settings.FormerSecrets)
-	found := len(j.Settings.FormerSecrets)
+	erasedCount := len(j.Settings.FormerSecrets)
 	for _, stage := range jobspec.Stages(whole.Spec) {
-		found += len(jobspec.Variables(stage))
+		erasedCount += len(jobspec.Variables(stage))
 		clear(jobspec.Variables(stage))
 	}
-	if found == 0 {
+	if erasedCount == 0 {
 		return nil
 	}
-	r, large := wire.BuildJobRevision(j.Settings, whole.Spec, nil)
-	r.Settings.FormerSecrets = nil
-	r.Settings.VariablesForgotten = len(secrets) > 0
-	j.Settings = r.Settings
-	j.EncodedSpec = r.Spec
+
+	// Update the job's state.
+	revision, largeFields := wire.BuildJobRevision(j.Settings, whole.Spec, nil)
+	revision.Settings.FormerSecrets = nil
+	revision.Settings.VariablesForgotten = len(secrets) > 0
+	j.Settings = revision.Settings
+	j.EncodedSpec = revision.Spec
 	j.Failure = mask.Message(secrets, j.Failure)
 	for _, reports := range [][]*pb.Failure{j.SkippedRecordReports, j.FailedRecordReports} {
 		for i, f := range reports {
 			reports[i] = mask.Message(secrets, f)
 		}
 	}
+
+	// Update its objects. Delete the old spec even if the logs can't be masked, so that fewer secrets remain.
 	prefix := output.JobPrefix(uint64(j.ID))
-	err = cmp.Or(maskSecretsInLogs(ctx, jobStore, j.ID, secrets), store.DeleteAll(ctx, jobStore, output.OverflowName(prefix, nil)))
-	if err == nil && large != nil {
-		_, err = overflow.Write(ctx, jobStore, prefix, large)
+	maskErr := maskSecretsInLogs(ctx, jobStore, j.ID, secrets)
+	deleteErr := store.DeleteAll(ctx, jobStore, output.OverflowName(prefix, nil))
+	if err := cmp.Or(maskErr, deleteErr); err != nil {
+		return err
 	}
+	if largeFields == nil {
+		return nil
+	}
+	_, err = overflow.Write(ctx, jobStore, prefix, largeFields)
 	return err
 }
 
@@ -60,11 +74,22 @@ func maskSecretsInLogs(ctx context.Context, jobStore store.Store, id model.JobID
 			return err
 		}
 		encoded, err := output.ReadSingle(ctx, jobStore, object.Name, maxLogPageBytes)
-		if page := (&pb.LogPage{}); err == nil && secrets.In(encoded) && proto.Unmarshal(encoded, page) == nil {
-			masked := output.Single(model.MustMarshal(mask.Message(secrets, page)))
-			err = cmp.Or(jobStore.Delete(ctx, object.Name), jobStore.Create(ctx, object.Name, bytes.NewReader(masked)))
-		}
 		if err != nil {
+			return err
+		}
+		if !secrets.In(encoded) {
+			continue
+		}
+		page := &pb.LogPage{}
+		if err := proto.Unmarshal(encoded, page); err != nil {
+			continue // a page that can't be decoded can't be masked either
+		}
+
+		// Objects are immutable, so replace the page.
+		masked := output.Single(model.MustMarshal(mask.Message(secrets, page)))
+		deleteErr := jobStore.Delete(ctx, object.Name)
+		createErr := jobStore.Create(ctx, object.Name, bytes.NewReader(masked))
+		if err := cmp.Or(deleteErr, createErr); err != nil {
 			return err
 		}
 	}

@@ -33,7 +33,7 @@ type leaseSigner struct {
 // signerForCaller returns the signer for the worker that makes a call.
 func (c *Coordinator) signerForCaller(ctx context.Context, worker string) leaseSigner {
 	peer, _ := identity.PeerFromContext(ctx)
-	return leaseSigner{c.config.LeaseKeys, peer.Name, worker}
+	return leaseSigner{keys: c.config.LeaseKeys, certificateName: peer.Name, worker: worker}
 }
 
 // sign adds the signature to a grant.
@@ -51,19 +51,24 @@ func (s leaseSigner) hasValidSignature(lease leaseRef) bool {
 	})
 }
 
+// computeSignature signs the fields that identify a lease, and the worker that holds it. The length of the
+// certificate's name is included, so that no bytes can be moved between that name and the worker's.
 func (s leaseSigner) computeSignature(key []byte, lease leaseRef) []byte {
-	f := lease.GetFence()
-	r := lease.GetRange()
+	fence := lease.GetFence()
+	batch := lease.GetRange()
 	text := make([]byte, 0, 256)
 	for _, n := range []uint64{
-		f.GetLogId(), f.GetTerm(), f.GetLeaseNumber(), f.GetRequiredFacts(), uint64(lease.GetKind()),
-		r.GetJob(), uint64(r.GetStage()), uint64(r.GetFrom()), uint64(r.GetTo()),
+		fence.GetLogId(), fence.GetTerm(), fence.GetLeaseNumber(), fence.GetRequiredFacts(), uint64(lease.GetKind()),
+		batch.GetJob(), uint64(batch.GetStage()), uint64(batch.GetFrom()), uint64(batch.GetTo()),
 		uint64(len(s.certificateName)),
 	} {
 		text = binary.BigEndian.AppendUint64(text, n)
 	}
+	text = append(text, s.certificateName...)
+	text = append(text, s.worker...)
+
 	mac := hmac.New(sha256.New, key)
-	mac.Write(append(append(text, s.certificateName...), s.worker...))
+	mac.Write(text)
 	return mac.Sum(nil)[:signatureBytes]
 }
 
@@ -74,21 +79,23 @@ func (s leaseSigner) computeSignature(key []byte, lease leaseRef) []byte {
 // worker. So if an honest worker's signature was made with a retired key, the worker still gets its acknowledgement,
 // and the batch runs again.
 func (l *leader) dropUnsignedLeases(s *session, request *workpb.SessionRequest) {
-	voided := 0
+	unsignedCount := 0
 	if a := request.GetAttach(); a != nil {
 		held := len(a.Leases)
 		a.Leases = slices.DeleteFunc(a.Leases, func(h *workpb.HeldLease) bool { return !s.leaseSigner.hasValidSignature(h) })
-		voided = held - len(a.Leases)
+		unsignedCount = held - len(a.Leases)
 	}
+
 	for _, outcomes := range [][]*workpb.Outcome{request.GetAttach().GetOutcomes(), request.GetOutcomes()} {
 		for i, o := range outcomes {
 			if !s.leaseSigner.hasValidSignature(o) {
 				outcomes[i] = &workpb.Outcome{Fence: o.GetFence(), Class: pb.OutcomeClass_OUTCOME_CLASS_RETURNED}
-				voided++
+				unsignedCount++
 			}
 		}
 	}
-	if voided > 0 {
+
+	if unsignedCount > 0 {
 		s.unsignedWarningOnce.Do(func() {
 			l.logger.Warn("leases without a valid signature are ignored: they are forged, or the coordinators differ in --lease-key-file",
 				"worker", string(s.worker), "certificate", s.leaseSigner.certificateName, "peer", s.attachInfo.remoteAddress)

@@ -40,14 +40,14 @@ type Config struct {
 	// signed.
 	LeaseKeys func() [][]byte
 	// Durable keeps the ledger's log in Store. Jobs then outlive this process, and coordinators that share the
-	// store elect a leader. If Lasting is false, there is no log, and answers are sent without waiting for a
+	// store elect a leader. If Durable is false, there is no log, and answers are sent without waiting for a
 	// write.
 	Durable bool
 	// UsesCertificates records in the log that the cluster uses certificates.
 	UsesCertificates bool
 	// CertificateExpiry returns the expiry time of this coordinator's certificate. It is nil without TLS.
 	CertificateExpiry func() time.Time
-	// Address is this coordinator's advertised address, of at most 255 bytes. It is required if Lasting is set.
+	// Address is this coordinator's advertised address, of at most 255 bytes. It is required if Durable is set.
 	Address string
 	// PeerDialOptions are the options for dialling another coordinator.
 	PeerDialOptions []grpc.DialOption
@@ -58,7 +58,7 @@ type Config struct {
 	// the object may be restored. It must not block.
 	OnLogDamaged func(error)
 	// GossipMembers returns the members that gossip currently knows. A hung leader can't process the updates from
-	// Observe, so its watchdog calls Members to find the new leader.
+	// ObserveMember, so its watchdog calls GossipMembers to find the new leader.
 	GossipMembers func() []gossip.Member
 
 	// OnDrained stops the process after an operator has drained this coordinator. It must not block.
@@ -70,11 +70,11 @@ type Config struct {
 
 	// LeaseDuration is how long a lease lasts without a renewal. The default is 10 s.
 	LeaseDuration time.Duration
-	// HeartbeatInterval is how often a worker must renew its leases. The default is 1 s, or longer with many workers. It
-	// is at most a third of Lease, so that a lease survives two lost heartbeats.
+	// HeartbeatInterval is how often a worker must renew its leases. The default is 1 s, or longer with many workers.
+	// It is at most a third of LeaseDuration, so that a lease survives two lost heartbeats.
 	HeartbeatInterval time.Duration
 	// WorkerGoneTimeout is how long to wait for a disconnected worker to return. The default is 30 s, or three times
-	// Lease if that is longer.
+	// LeaseDuration if that is longer.
 	WorkerGoneTimeout time.Duration
 	// TargetBatchTime is how long an automatically sized batch should take. Zero selects the ledger's default.
 	TargetBatchTime time.Duration
@@ -96,11 +96,11 @@ type Config struct {
 	// PlanningWorkerName and Cores are passed on to the ledger. See ledger.Config.
 	PlanningWorkerName string
 	Cores              int
-	// MaxRetainedResultBytes is a size limit for read-once results. A result up to this size stays in Store after it is read,
-	// so that the job can be retried.
+	// MaxRetainedResultBytes is a size limit for read-once results. A result up to this size stays in Store after it is
+	// read, so that the job can be retried.
 	MaxRetainedResultBytes int64
 	// PreloadedJob is a job from an earlier run, which the coordinator loads when it starts. It may be nil, and must be
-	// nil if Lasting is set.
+	// nil if Durable is set.
 	PreloadedJob *StoredJob
 	// JobIDPrefix is the text before the number in a job ID. The default is a part of the log's name, followed by a
 	// hyphen.
@@ -116,8 +116,8 @@ type Config struct {
 	// uses: open calls, large messages, job definitions, and results in transit. Another eighth of MaxMemoryBytes, on
 	// top of the limit, is used for receiving requests.
 	MaxMemoryBytes int64
-	// MaxJobs limits the number of unfinished jobs. The default is 20,000. A user's jobs may not outnumber the
-	// free places that remain, so one user gets at most half of the limit.
+	// MaxJobs limits the number of unfinished jobs. The default is 20,000. A user may not have more jobs than the
+	// capacity that remains free, so one user gets at most half of the limit.
 	MaxJobs int
 	// WorkerWaitTimeout is how long a job waits for a suitable worker when none of the attached workers can run it.
 	// The default is 24 h.
@@ -127,8 +127,8 @@ type Config struct {
 	MaxEndedJobs int
 	// MaxSessions limits the workers that are attached at one time. The default is 10,000.
 	MaxSessions int
-	// MaxWatchers limits the number of WatchJob streams. The default is 20,000. A caller's streams may not
-	// outnumber the free places that remain, so one caller gets at most half of the limit.
+	// MaxWatchers limits the number of WatchJob streams. The default is 20,000. A caller may not have more streams
+	// than the capacity that remains free, so one caller gets at most half of the limit.
 	MaxWatchers int
 	// MaxReaders limits the number of streams that read results. Callers share it by the same rule as MaxWatchers.
 	// The default is 512.
@@ -149,12 +149,21 @@ const (
 	minHeartbeatInterval = 10 * time.Millisecond
 	maxCountSetting      = 10_000_000
 	maxDurationSetting   = 10 * 365 * 24 * time.Hour
+	maxByteSetting       = 1 << 62
 	maxAddressBytes      = 255
+	minMemoryBytes       = 64 << 20
+	minQueuedOrders      = 16
+)
 
-	// memoryBudgetCount is the number of equal budgets into which MaxMemoryBytes is divided. minMemoryBytes is the lowest allowed
-	// MaxMemoryBytes.
-	memoryBudgetCount = 4
-	minMemoryBytes    = 64 << 20
+// memoryBudgetCount is the number of equal budgets into which MaxMemoryBytes is divided.
+const memoryBudgetCount = 4
+
+// Defaults of the settings that the ledger doesn't define.
+const (
+	defaultMaxMemoryBytes  = 1 << 30
+	defaultMaxWatchers     = 20_000
+	defaultMaxReaders      = 512
+	defaultMaxQueuedOrders = 100_000
 )
 
 // DefaultMaxUploadBytes is the default of MaxUploadBytes.
@@ -162,7 +171,6 @@ const DefaultMaxUploadBytes = 100 << 30
 
 // withDefaults fills in the zero fields.
 func (c Config) withDefaults() Config {
-	defaults := ledger.DefaultConfig()
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -187,31 +195,35 @@ func (c Config) withDefaults() Config {
 	if c.Store == nil {
 		c.Store = store.NewMemory()
 	}
+
+	defaults := ledger.DefaultConfig()
 	c.LeaseDuration = cmp.Or(c.LeaseDuration, defaults.Fleet.LeaseDuration)
 	c.HeartbeatInterval = cmp.Or(c.HeartbeatInterval, min(defaults.Fleet.HeartbeatInterval, c.LeaseDuration/3))
 	c.WorkerGoneTimeout = cmp.Or(c.WorkerGoneTimeout, max(defaults.Fleet.ReconnectTimeout, 3*c.LeaseDuration))
 	c.TargetBatchTime = cmp.Or(c.TargetBatchTime, defaults.BatchSizing.TargetDuration)
 	c.JobRetention = cmp.Or(c.JobRetention, defaults.JobRetention)
+
 	c.MaxUploadBytes = cmp.Or(c.MaxUploadBytes, DefaultMaxUploadBytes)
-	c.MaxMemoryBytes = cmp.Or(c.MaxMemoryBytes, 1<<30)
+	c.MaxMemoryBytes = cmp.Or(c.MaxMemoryBytes, defaultMaxMemoryBytes)
 	c.Access = cmp.Or(c.Access, AccessOwn)
 	c.MaxJobs = cmp.Or(c.MaxJobs, defaults.MaxLiveJobs)
 	c.WorkerWaitTimeout = cmp.Or(c.WorkerWaitTimeout, defaults.UnschedulableTimeout)
 	c.MaxEndedJobs = cmp.Or(c.MaxEndedJobs, defaults.MaxEndedJobs)
 	c.MaxSessions = cmp.Or(c.MaxSessions, defaults.Fleet.MaxWorkers)
-	c.MaxWatchers = cmp.Or(c.MaxWatchers, 20_000)
-	c.MaxReaders = cmp.Or(c.MaxReaders, 512)
-	c.MaxQueuedOrders = cmp.Or(c.MaxQueuedOrders, 100_000)
+	c.MaxWatchers = cmp.Or(c.MaxWatchers, defaultMaxWatchers)
+	c.MaxReaders = cmp.Or(c.MaxReaders, defaultMaxReaders)
+	c.MaxQueuedOrders = cmp.Or(c.MaxQueuedOrders, defaultMaxQueuedOrders)
 	return c
 }
 
-// validate returns all errors in the settings.
+// validate returns all errors in the settings. Users of the command line see these errors, so each one also names the
+// setting's flag, if it has one.
 func (c Config) validate() error {
 	return errors.Join(c.validateDurations(), c.validateLimits(), c.validateQuotas())
 }
 
-// validateDurations validates the durations in the config. It checks Lease first, because the bounds of other durations
-// depend on Lease.
+// validateDurations validates the durations in the config. It checks LeaseDuration first, because the bounds of other
+// durations depend on it.
 func (c Config) validateDurations() error {
 	if err := checkSettingRange("Lease (--lease)", c.LeaseDuration, minLeaseDuration, maxLeaseDuration); err != nil {
 		return err
@@ -234,15 +246,15 @@ func (c Config) validateLimits() error {
 	return errors.Join(
 		checkSettingRange("the length of Address", len(c.Address), minAddressBytes, maxAddressBytes),
 		checkSettingRange("DefaultQuota", c.DefaultQuota, 0, maxCountSetting),
-		checkSettingRange("MaxUpload (--max-upload)", c.MaxUploadBytes, 1, 1<<62),
-		checkSettingRange("MaxMemory (--max-memory)", c.MaxMemoryBytes, minMemoryBytes, 1<<62),
+		checkSettingRange("MaxUpload (--max-upload)", c.MaxUploadBytes, 1, maxByteSetting),
+		checkSettingRange("MaxMemory (--max-memory)", c.MaxMemoryBytes, minMemoryBytes, maxByteSetting),
 		c.Access.validate(),
 		checkSettingRange("MaxJobs (--max-jobs)", c.MaxJobs, 1, maxCountSetting),
 		checkSettingRange("KeepJobs (--keep-jobs)", c.MaxEndedJobs, 1, maxCountSetting),
 		checkSettingRange("MaxSessions (--max-workers)", c.MaxSessions, 1, maxCountSetting),
 		checkSettingRange("MaxWatchers", c.MaxWatchers, 1, maxCountSetting),
 		checkSettingRange("MaxReaders", c.MaxReaders, 1, maxCountSetting),
-		checkSettingRange("SessionQueue", c.MaxQueuedOrders, 16, maxCountSetting),
+		checkSettingRange("SessionQueue", c.MaxQueuedOrders, minQueuedOrders, maxCountSetting),
 	)
 }
 
@@ -265,6 +277,7 @@ func (c Config) ledgerConfig() ledger.Config {
 	l.Fleet.ReconnectTimeout = c.WorkerGoneTimeout
 	l.Fleet.MaxWorkers = c.MaxSessions
 	l.FailoverGrace = c.LeaseDuration
+
 	l.SlotQuotasByUser = c.Quotas
 	l.DefaultSlotQuota = c.DefaultQuota
 	l.JobRetention = c.JobRetention
@@ -274,6 +287,7 @@ func (c Config) ledgerConfig() ledger.Config {
 	l.MaxEndedJobs = c.MaxEndedJobs
 	l.MaxJobMemoryBytes = c.MaxMemoryBytes / memoryBudgetCount
 	l.UnschedulableTimeout = c.WorkerWaitTimeout
+
 	l.InProcessWorker = c.InProcessWorker
 	l.MaxBatchTimeout = c.MaxBatchTime
 	l.PlanningWorkerName = c.PlanningWorkerName

@@ -30,17 +30,19 @@ var errStopped = rpc.Errorf(api.Unavailable, "the coordinator is stopping; try a
 
 // Coordinator serves jobs to clients and leases to workers.
 type Coordinator struct {
-	config             Config
-	healthServer       *health.Server
-	watchdog           watchdog
-	routing            atomic.Pointer[callRouting]
-	loop               *eventLoop // used only by Run's goroutine
-	inbox              chan inboxItem
-	loopStopped        chan struct{} // closed when the owner has stopped
-	goroutines         goroutineGroup
+	config       Config
+	healthServer *health.Server
+	watchdog     watchdog
+
+	routing     atomic.Pointer[callRouting]
+	loop        *eventLoop // used only by Run's goroutine
+	inbox       chan inboxItem
+	loopStopped chan struct{} // closed when the event loop has stopped
+	goroutines  goroutineGroup
+
 	admissionGate      *admission.Gate
 	transitMemory      *admission.Budget // memory for results and relayed records in transit
-	queuedCallBudget   *admission.Budget // calls that wait for the owner
+	queuedCallBudget   *admission.Budget // client calls that wait for the event loop
 	reservedStoreBytes atomic.Int64      // bytes of submissions that are not yet in the log
 
 	startedAt         time.Time
@@ -59,6 +61,7 @@ func New(config Config) (*Coordinator, error) {
 	if err := config.validate(); err != nil {
 		return nil, err
 	}
+
 	c := &Coordinator{
 		config:             config,
 		healthServer:       health.NewServer(),
@@ -76,6 +79,8 @@ func New(config Config) (*Coordinator, error) {
 	c.startedAt = time.Now()
 	c.startedAtWallTime = config.wallTime(c.startedAt)
 	c.loop = newEventLoop(c)
+
+	// Calls wait, and health checks for the leader fail, until Run has found out who leads.
 	c.routing.Store(&callRouting{superseded: make(chan struct{})})
 	c.setHealth(leaderHealthService, false)
 	return c, nil
@@ -90,14 +95,16 @@ func (c *Coordinator) Limits() (memory int64, workers int) {
 // Run must be called only once. gRPC calls that arrive before Run starts wait for it, and calls that arrive after
 // it ends fail.
 func (c *Coordinator) Run(ctx context.Context) error {
-	watching, stopWatching := context.WithCancel(ctx)
-	c.createStoreProbe(watching)
+	backgroundCtx, stopBackground := context.WithCancel(ctx)
+	c.createStoreProbe(backgroundCtx)
 	// Watch for hangs only if a standby could take over, which requires a log and a real cluster.
 	if c.config.Durable && !c.config.InProcessWorker {
-		c.goroutines.tryGo(func() { c.runWatchdog(watching) })
+		c.goroutines.tryGo(func() { c.runWatchdog(backgroundCtx) })
 	}
+
 	err := c.loop.run(ctx)
-	stopWatching()
+
+	stopBackground()
 	close(c.loopStopped)
 	c.healthServer.Shutdown()
 	c.routeCalls(nil, errStopped)
@@ -145,8 +152,8 @@ const (
 	streamWindowBytes = 256 << 10
 	// connWindowBytes is how many bytes may wait unread in all streams of a connection together.
 	connWindowBytes = 16 << 20
-	// maxSendMessageBytes limits the size of a message to a peer. The limit is high because a large lease can't be moved
-	// into the store while the store is failing, and is then sent in the message itself.
+	// maxSendMessageBytes limits the size of a message to a peer. The limit is high because a large lease can't be
+	// moved into the store while the store is failing, and is then sent in the message itself.
 	maxSendMessageBytes = 1 << 30
 	// maxHeaderBytes is how long the headers of a call may be, in bytes.
 	maxHeaderBytes = 16 << 10

@@ -3,8 +3,9 @@
 // sizes and slow peers. Package ledger decides about jobs, and package dispatch decides which orders must wait for
 // the log.
 //
-// One goroutine, the owner, runs the ledger. A handler decodes its request, passes a function to the owner by
-// calling ask, and encodes the answer.
+// One goroutine, the event loop, runs the ledger. A gRPC handler decodes its request, passes a function to the event
+// loop with callLoop, and encodes the result. Start reading at eventloop.go, and then follow an event through
+// leader.go.
 //
 // Two protocols are explained elsewhere: "The log and failover" in package
 // [github.com/millrace/millrace/coordinator/log], and "Leases and fences" in package [ledger].
@@ -13,8 +14,9 @@
 //
 // # Files and subpackages
 //
-//	leader_            the owner, a leader's term, its health, standbys and handing over to one
-//	session_           workers' sessions: attaching, outgoing messages, probes and relays
+//	eventloop_         the goroutine that runs the ledger, and how other goroutines call it
+//	leader_            a leader's term, its orders and its health; standbys, and handing over to one
+//	session_           workers' sessions: attaching, grants, outgoing messages, probes and relays
 //	job_               clients' calls about jobs: submitting, uploading, watching, retrying, and bookmarks
 //	result_            sending results, dead letters and programs' logs to clients
 //	fleet_, inspect_   calls about workers and pools; a job's details, and the replay of a batch

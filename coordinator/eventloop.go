@@ -17,8 +17,17 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// eventLoop is the state of the owner goroutine, which is the goroutine that calls Run. It holds the log, and either
-// the leader's state or a standby's replica of the ledger.
+// The event loop is the goroutine that calls Coordinator.Run. It is the only goroutine that uses the ledger, so the
+// ledger needs no locks. The loop runs in rounds, each of which has three steps:
+//
+//  1. Wait for work: functions in the inbox, the ledger's timer, or notifications from the log.
+//  2. Do that work, which may apply events to the ledger (see leader.go).
+//  3. Start writing the resulting facts to the log, and send the resulting orders to the workers.
+//
+// The log decides which coordinator leads. A term is the period for which one coordinator does so. Between its own
+// terms, a coordinator is a standby, which applies the leader's facts to a replica of the ledger's state.
+
+// eventLoop is the state of the event loop. It holds the log, and either the leader's state or a standby's replica.
 type eventLoop struct {
 	c         *Coordinator
 	logger    *slog.Logger
@@ -39,28 +48,33 @@ type eventLoop struct {
 
 func newEventLoop(c *Coordinator) *eventLoop {
 	return &eventLoop{
-		// The timer's duration is a placeholder, which the leader resets.
-		c: c, logger: c.config.Logger, wakeTimer: time.NewTimer(time.Hour),
-		replica: dispatch.Replica{State: state.New()}, gossipMembers: make(map[string]gossip.Member),
+		c:             c,
+		logger:        c.config.Logger,
+		wakeTimer:     time.NewTimer(time.Hour), // the duration is a placeholder, which the leader resets
+		replica:       dispatch.Replica{State: state.New()},
+		gossipMembers: make(map[string]gossip.Member),
 	}
 }
 
 // openLogOrLead opens the log, and returns the channel that signals log events. Without a log, this coordinator becomes
 // the leader at once.
 func (loop *eventLoop) openLogOrLead() (logReady <-chan struct{}, err error) {
-	if !loop.c.config.Durable {
+	config := &loop.c.config
+	if !config.Durable {
 		leading := consensus.BecameLeader{Term: 1}
 		rand.Read(leading.LogName[:])
-		if s := loop.c.config.PreloadedJob; s != nil {
-			loop.replica.State = s.ledgerState
-			leading.LogName = s.logPosition.LogName
-			leading.Term = s.logPosition.Term + 1
+		if job := config.PreloadedJob; job != nil {
+			loop.replica.State = job.ledgerState
+			leading.LogName = job.logPosition.LogName
+			leading.Term = job.logPosition.Term + 1
 		}
 		loop.ephemeralLogName = leading.LogName
 		loop.becomeLeader(leading)
 		return nil, nil
 	}
-	loop.log, err = log.Open(loop.c.config.Store, log.Options{WriterAddress: loop.c.config.Address, UsesTLS: loop.c.config.UsesCertificates, Logger: loop.logger})
+
+	options := log.Options{WriterAddress: config.Address, UsesTLS: config.UsesCertificates, Logger: loop.logger}
+	loop.log, err = log.Open(config.Store, options)
 	if err != nil {
 		return nil, err
 	}
@@ -76,6 +90,7 @@ func (loop *eventLoop) run(ctx context.Context) error {
 	}
 	usageTicker := time.NewTicker(usageMeasureInterval)
 	defer usageTicker.Stop()
+
 	for {
 		select {
 		case item := <-loop.c.inbox:
@@ -94,9 +109,11 @@ func (loop *eventLoop) run(ctx context.Context) error {
 				return err
 			}
 		case <-loop.c.watchdog.pulse:
+			// Wake up only to reset the watchdog.
 		case <-ctx.Done():
 			return loop.flushLogBeforeExit(logReady)
 		}
+
 		loop.resetWatchdog()
 		if loop.leader != nil {
 			loop.leader.flushLogAndSessions()
@@ -104,17 +121,18 @@ func (loop *eventLoop) run(ctx context.Context) error {
 	}
 }
 
-// flushLogBeforeExit waits until all facts are durable, so that the next leader doesn't repeat finished work. It gives up if
-// the store fails.
+// flushLogBeforeExit waits until all facts are durable, so that the next leader doesn't repeat finished work. It gives
+// up if the store fails.
 func (loop *eventLoop) flushLogBeforeExit(logReady <-chan struct{}) error {
 	if loop.log == nil || loop.leader == nil {
 		return nil
 	}
-	written := false
-	loop.leader.dispatcher.WhenDurable(func() { written = true })
+
+	isDurable := false
+	loop.leader.dispatcher.WhenDurable(func() { isDurable = true })
 	for {
 		loop.leader.flushLogAndSessions()
-		if written || loop.stallErr != nil {
+		if isDurable || loop.stallErr != nil {
 			return nil
 		}
 		<-logReady
@@ -135,14 +153,15 @@ func (loop *eventLoop) close() {
 
 // processLogEvents handles new events from the log, applies the election rule, and starts a snapshot when one is due.
 func (loop *eventLoop) processLogEvents() error {
-	for _, n := range loop.log.Advance() {
-		if err := loop.handleLogEvent(n); err != nil {
+	for _, event := range loop.log.Advance() {
+		if err := loop.handleLogEvent(event); err != nil {
 			return fmt.Errorf("follow the log: %w", err)
 		}
 		if loop.leader == nil {
 			loop.c.config.Bans.Set(loop.replica.State.BannedCredentials)
 		}
 	}
+
 	loop.campaignIfLeaderLost()
 	loop.recordLiveness()
 	if loop.log.WantsSnapshot() {
@@ -151,6 +170,7 @@ func (loop *eventLoop) processLogEvents() error {
 	return nil
 }
 
+// handleLogEvent reacts to one notification from the log. An error stops the coordinator.
 func (loop *eventLoop) handleLogEvent(n consensus.Notification) error {
 	switch n := n.(type) {
 	case consensus.StateRestored:
@@ -161,6 +181,7 @@ func (loop *eventLoop) handleLogEvent(n consensus.Notification) error {
 		return loop.replica.RestoreSnapshot(n.State)
 	case consensus.Facts:
 		return loop.replica.ApplyFacts(n)
+
 	case consensus.LeaderChanged:
 		return loop.handleTermStarted(n)
 	case consensus.BecameLeader:
@@ -173,12 +194,14 @@ func (loop *eventLoop) handleLogEvent(n consensus.Notification) error {
 		if loop.election.leaderAddress != "" {
 			loop.startWatchingLeader()
 		}
+
 	case consensus.StoreStalled:
 		loop.logger.Error("the store fails: no new batches or jobs start until it recovers", "error", n.Err)
 		loop.setStallError(logStalledError(n.Err))
 	case consensus.LogResumed:
 		loop.logger.Info("the store works again")
 		loop.setStallError(nil)
+
 	case consensus.DamagedSnapshotSkipped:
 		if err := log.ExplainFormatError(n.Err); err != nil {
 			return err
@@ -207,7 +230,7 @@ func (loop *eventLoop) logPosition() (consensus.LogName, consensus.EntryNumber) 
 // errDeposed is the error for calls when another coordinator takes over.
 var errDeposed = rpc.Errorf(api.Unavailable, "another coordinator has taken over; ask again")
 
-// becomeLeader begins a term.
+// becomeLeader begins a term in which this coordinator leads, and starts routing calls to the new leader.
 func (loop *eventLoop) becomeLeader(n consensus.BecameLeader) {
 	loop.stopWatchingLeader()
 	loop.election.lastLedTerm = n.Term
@@ -215,6 +238,7 @@ func (loop *eventLoop) becomeLeader(n consensus.BecameLeader) {
 	for _, m := range loop.gossipMembers {
 		loop.leader.handleGossip(m)
 	}
+
 	loop.logger.Info("this coordinator leads", "term", uint64(n.Term), "log", n.LogName.String())
 	loop.c.routeCalls(loop.leader, nil)
 	loop.c.config.OnLeadershipChange(uint64(n.Term), n.LogName)

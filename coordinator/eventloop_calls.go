@@ -11,13 +11,23 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// callLoop calls f in the owner goroutine, and returns f's result once all facts so far are durable. It returns an
-// error if the store fails. If ctx allows stale answers (see withAllowStale), ask doesn't wait for the facts.
+// A gRPC handler runs in its own goroutine, and may not use the ledger directly. It calls callLoop instead, which works
+// in three steps:
+//
+//  1. It queues a function in the event loop's inbox.
+//  2. The event loop runs the function, which may read the ledger and apply events to it.
+//  3. It returns the result once all facts recorded so far are durable.
+//
+// The wait in step 3 ensures that a client never sees a state that a crash could undo. It applies to reads as well,
+// because only a log write proves that this coordinator still leads. Reads that accept stale data skip it.
+
+// callLoop calls f in the event loop, and returns f's result once all facts so far are durable. It returns an error if
+// the store fails. If ctx allows stale data (see withAllowStale), callLoop doesn't wait for the facts.
 func callLoop[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
 	return enqueueAndAwait(ctx, l, l.enqueueForClient, f)
 }
 
-// callLoopAsLeader is like ask, but first checks that this coordinator leads. It is for calls that are not about a
+// callLoopAsLeader is like callLoop, but first checks that this coordinator leads. It is for calls that are not about a
 // particular job.
 func callLoopAsLeader[T any](ctx context.Context, c *Coordinator, f func(*leader) (T, error)) (none T, err error) {
 	l, err := c.requireLeader(ctx)
@@ -27,23 +37,25 @@ func callLoopAsLeader[T any](ctx context.Context, c *Coordinator, f func(*leader
 	return callLoop(ctx, l, func() (T, error) { return f(l) })
 }
 
-// callLoopWithJob is like ask, but passes a job's state to f. It fails if the ledger doesn't know the job.
+// callLoopWithJob is like callLoop, but passes a job's state to f. It fails if the ledger doesn't know the job.
 func callLoopWithJob[T any](ctx context.Context, l *leader, id model.JobID, f func(*state.Job) (T, error)) (T, error) {
 	return callLoop(ctx, l, func() (none T, err error) {
-		if sj := l.ledger.State().Job(id); sj != nil {
-			return f(sj)
+		job := l.ledger.State().Job(id)
+		if job == nil {
+			return none, l.jobNotFoundError(id)
 		}
-		return none, l.jobNotFoundError(id)
+		return f(job)
 	})
 }
 
-// callLoopUnthrottled is like ask, but takes none of the clients' places. Streams use it after they have been admitted.
+// callLoopUnthrottled is like callLoop, but doesn't count toward maxQueuedCalls. Streams use it after they have been
+// admitted.
 func callLoopUnthrottled[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
 	return enqueueAndAwait(ctx, l, l.enqueue, f)
 }
 
-// enqueueAndAwait implements ask and callLoopUnthrottled. It queues f for the owner goroutine by calling send, and waits for f's
-// result.
+// enqueueAndAwait queues f by calling enqueue, and waits for f's result. It fails as soon as the leader's current
+// healthy period ends, so that the client can try another coordinator.
 func enqueueAndAwait[T any](ctx context.Context, l *leader, enqueue func(context.Context, func()) error, f func() (T, error)) (T, error) {
 	var none, value T
 	var callErr error
@@ -51,11 +63,12 @@ func enqueueAndAwait[T any](ctx context.Context, l *leader, enqueue func(context
 	if healthyCtx.Err() != nil {
 		return none, toClientError(context.Cause(healthyCtx))
 	}
+
 	replied := make(chan struct{})
 	queueCtx, stop := withCancelOn(ctx, healthyCtx)
 	defer stop()
 	err := enqueue(queueCtx, func() {
-		if healthyCtx.Err() != nil {
+		if healthyCtx.Err() != nil { // the call has already failed, so it must have no effect
 			return
 		}
 		value, callErr = f()
@@ -68,6 +81,7 @@ func enqueueAndAwait[T any](ctx context.Context, l *leader, enqueue func(context
 	if err != nil {
 		return none, toClientError(err)
 	}
+
 	select {
 	case <-replied:
 		return value, callErr
@@ -85,13 +99,15 @@ func enqueueAndAwait[T any](ctx context.Context, l *leader, enqueue func(context
 	}
 }
 
-// callInAnyTerm runs f in the owner goroutine and returns its result, whether or not this coordinator leads. It doesn't
+// callInAnyTerm runs f in the event loop and returns its result, whether or not this coordinator leads. It doesn't
 // wait for facts to become durable.
 func callInAnyTerm[T any](ctx context.Context, c *Coordinator, f func(*eventLoop) T) (none T, err error) {
 	result := make(chan T, 1)
-	for inbox := c.inbox; ; inbox = nil {
+	inbox := c.inbox
+	for {
 		select {
 		case inbox <- inboxItem{run: func() { result <- f(c.loop) }}:
+			inbox = nil // disables this case, so that f is queued only once
 		case value := <-result:
 			return value, nil
 		case <-c.loopStopped:
@@ -104,8 +120,8 @@ func callInAnyTerm[T any](ctx context.Context, c *Coordinator, f func(*eventLoop
 
 type allowStaleKey struct{}
 
-// withAllowStale returns the context for a read-only call. If the argument allowed is true, the call may get a
-// stale answer: it neither writes a log entry nor waits for one.
+// withAllowStale returns the context for a read-only call. If allowed is true, the call may return stale data: it
+// neither writes a log entry nor waits for one.
 func withAllowStale(ctx context.Context, allowed bool) context.Context {
 	return context.WithValue(ctx, allowStaleKey{}, allowed)
 }

@@ -6,15 +6,24 @@ import (
 	"github.com/millrace/millrace/coordinator/admission"
 )
 
-// inboxCapacity is how many calls may wait for the owner goroutine. When the inbox is full, clients and workers wait
+// The inbox is the channel through which other goroutines pass functions to the event loop. The methods in this file
+// only queue a function, and don't wait for it to run; to get a result, see eventloop_calls.go. They all block while
+// the inbox is full, and differ in when they give up:
+//
+//  - enqueue gives up when its context or the leader's term ends. Workers' sessions use it.
+//  - enqueueForClient also limits each client to a fair share of the inbox.
+//  - enqueueUncancellable gives up only when the term ends.
+//  - enqueueInAnyTerm gives up only when the coordinator stops.
+
+// inboxCapacity is how many calls may wait for the event loop. When the inbox is full, clients and workers wait
 // for room, and are admitted in the order in which they arrived.
 const inboxCapacity = 4_096
 
-// maxQueuedCalls is how many client calls may be in the inbox or in line for it. Clients share these places fairly, and
-// the messages of workers' sessions take none of them.
+// maxQueuedCalls is how many client calls may be in the inbox or in line for it. Clients share this budget fairly.
+// The messages of workers' sessions don't count toward it.
 const maxQueuedCalls = 64
 
-// inboxItem is a function for the owner goroutine to call.
+// inboxItem is a function for the event loop to call.
 type inboxItem struct {
 	// leader is the term in which the item was queued. The item is dropped if that term has ended. If leader is
 	// nil, the item runs in any term.
@@ -24,25 +33,26 @@ type inboxItem struct {
 	caller string
 }
 
-// enqueue queues f to run in the owner goroutine during this term. It blocks while the inbox is full.
+// enqueue queues f to run in the event loop during this term. It blocks while the inbox is full.
 func (l *leader) enqueue(ctx context.Context, f func()) error {
 	return l.sendToInbox(ctx, inboxItem{leader: l, run: f})
 }
 
-// enqueueUncancellable is like post, but ignores cancellation. It is for cleanup that must run even after the gRPC call has
-// ended.
+// enqueueUncancellable is like enqueue, but ignores cancellation. It is for cleanup that must run even after the gRPC
+// call has ended.
 func (l *leader) enqueueUncancellable(f func()) {
-	// Ignore the error: post fails only when the term is over.
+	// Ignore the error: enqueue fails only when the term is over.
 	_ = l.enqueue(context.Background(), f)
 }
 
-// enqueueForClient is like post, but first takes one of the clients' places.
+// enqueueForClient is like enqueue, but first waits for the caller's share of maxQueuedCalls. serveInbox releases the
+// share after f has run.
 func (l *leader) enqueueForClient(ctx context.Context, f func()) error {
 	caller := admission.CallerName(ctx)
 	if err := l.c.queuedCallBudget.Acquire(ctx, caller, 1); err != nil {
 		return err
 	}
-	err := l.sendToInbox(ctx, inboxItem{l, f, caller})
+	err := l.sendToInbox(ctx, inboxItem{leader: l, run: f, caller: caller})
 	if err != nil {
 		l.c.queuedCallBudget.Release(caller, 1)
 	}
@@ -60,8 +70,8 @@ func (l *leader) sendToInbox(ctx context.Context, item inboxItem) error {
 	}
 }
 
-// enqueueInAnyTerm queues f to run in the owner goroutine, whether or not this coordinator leads. It blocks while the inbox is
-// full.
+// enqueueInAnyTerm queues f to run in the event loop, whether or not this coordinator leads. It blocks while the inbox
+// is full.
 func (c *Coordinator) enqueueInAnyTerm(f func()) {
 	select {
 	case c.inbox <- inboxItem{run: f}:
@@ -69,22 +79,26 @@ func (c *Coordinator) enqueueInAnyTerm(f func()) {
 	}
 }
 
-// maxCallsPerRound is how many queued calls the owner serves before it sends the resulting messages.
+// maxCallsPerRound is how many queued calls the event loop serves before it sends the resulting messages.
 const maxCallsPerRound = 64
 
-// serveInbox runs an inbox item, followed by further items that are already queued.
+// serveInbox runs an inbox item, followed by those that are already queued, up to maxCallsPerRound in total. The facts
+// of all these items can then share one log write.
 func (loop *eventLoop) serveInbox(item inboxItem) {
 	if loop.leader != nil {
 		loop.leader.advanceClock()
 	}
+
 	for served := 1; ; served++ {
-		if item.leader == nil || item.leader == loop.leader {
+		isStale := item.leader != nil && item.leader != loop.leader
+		if !isStale {
 			item.run()
 		}
 		if item.caller != "" {
 			loop.c.queuedCallBudget.Release(item.caller, 1)
 		}
 		loop.resetWatchdog()
+
 		if served == maxCallsPerRound {
 			return
 		}

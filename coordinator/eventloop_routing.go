@@ -6,6 +6,10 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
+// Most calls can be served only by the leader, so their handlers begin with requireLeader. The event loop publishes
+// its current role with routeCalls, which lets a handler find the leader without queueing in the inbox. While the role
+// is unknown, for example during startup or an election, calls wait rather than fail.
+
 // callRouting says whether this coordinator currently serves calls, rejects them, or makes them wait.
 type callRouting struct {
 	leader *leader // nil unless this coordinator leads
@@ -18,26 +22,26 @@ type callRouting struct {
 // routeCalls sends future calls to l, or rejects them with the given error. If both are nil, calls wait.
 func (c *Coordinator) routeCalls(l *leader, rejectErr error) {
 	c.setHealth(leaderHealthService, l != nil)
-	before := c.routing.Swap(&callRouting{l, rejectErr, make(chan struct{})})
-	close(before.superseded)
+	previous := c.routing.Swap(&callRouting{leader: l, rejectErr: rejectErr, superseded: make(chan struct{})})
+	close(previous.superseded)
 }
 
 // requireLeader returns the leader, or the error for calls if this coordinator doesn't lead. It waits
 // until the leader is known.
 func (c *Coordinator) requireLeader(ctx context.Context) (*leader, error) {
 	for {
-		s := c.routing.Load()
-		if s.leader != nil || s.rejectErr != nil {
-			// Check the bans on every call: the caller may have connected before this coordinator learned of its
-			// ban.
+		routing := c.routing.Load()
+		if routing.leader != nil || routing.rejectErr != nil {
+			// Check the bans on every call: the caller may have connected before this coordinator learned of its ban.
 			caller, _ := identity.PeerFromContext(ctx)
 			if err := c.config.Bans.Check(caller); err != nil {
 				return nil, err
 			}
-			return s.leader, s.rejectErr
+			return routing.leader, routing.rejectErr
 		}
+
 		select {
-		case <-s.superseded:
+		case <-routing.superseded:
 		case <-ctx.Done():
 			return nil, toClientError(context.Cause(ctx))
 		}

@@ -5,22 +5,26 @@ import (
 	"sync"
 )
 
-// serveUntilFirstReturns runs the parts of a stream's handler, each in its own goroutine. It returns as soon as a part returns,
-// or either of the contexts stream and period ends. The handler must then return too, because nothing else
-// unblocks a part that waits in Send or Recv. For a worker's stream, the context period lasts for the leader's
-// term. For a client's stream, it lasts for the current healthyPeriod.
+// serveUntilFirstReturns runs the parts of a stream's handler, each in its own goroutine. It returns as soon as one
+// part returns, or either context ends. The handler must then return too, because nothing else unblocks a part that
+// waits in Send or Recv.
+//
+// periodCtx limits how long the leader can serve the stream. For a worker's stream, that is the leader's term. For a
+// client's stream, it is the current healthyPeriod.
 func (l *leader) serveUntilFirstReturns(streamCtx, periodCtx context.Context, parts ...func(ctx context.Context) error) error {
 	if periodCtx.Err() != nil {
 		return toClientError(context.Cause(periodCtx))
 	}
 	ctx, stop := withCancelOn(streamCtx, periodCtx)
 	defer stop()
+
 	ended := make(chan error, len(parts))
 	for _, part := range parts {
 		if !l.c.goroutines.tryGo(func() { ended <- part(ctx) }) {
 			return errStopped
 		}
 	}
+
 	select {
 	case err := <-ended:
 		return toClientError(err)
@@ -29,12 +33,14 @@ func (l *leader) serveUntilFirstReturns(streamCtx, periodCtx context.Context, pa
 	}
 }
 
-// withCancelOn returns a child of ctx that is also cancelled when the context period ends. In that case, the child gets
-// the cancellation cause of period.
-func withCancelOn(ctx, period context.Context) (_ context.Context, stop func()) {
+// withCancelOn returns a child of ctx that is also cancelled when other ends, and then has the same cause as other.
+func withCancelOn(ctx, other context.Context) (_ context.Context, stop func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
-	detach := context.AfterFunc(period, func() { cancel(context.Cause(period)) })
-	return ctx, func() { detach(); cancel(nil) }
+	detach := context.AfterFunc(other, func() { cancel(context.Cause(other)) })
+	return ctx, func() {
+		detach()
+		cancel(nil)
+	}
 }
 
 // goroutineGroup tracks the goroutines that serve calls, so that Run can wait for them.
@@ -44,14 +50,15 @@ type goroutineGroup struct {
 	running sync.WaitGroup
 }
 
-// tryGo starts f in a goroutine. It returns false if the gate is closed.
-func (g *goroutineGroup) tryGo(f func()) bool {
+// tryGo starts f in a goroutine, unless the group has been closed.
+func (g *goroutineGroup) tryGo(f func()) (started bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if !g.closed {
-		g.running.Go(f)
+	if g.closed {
+		return false
 	}
-	return !g.closed
+	g.running.Go(f)
+	return true
 }
 
 // closeAndWait rejects new goroutines and waits for the running ones.

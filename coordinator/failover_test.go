@@ -24,7 +24,7 @@ func coordinatorMember(address string, term uint64, state gossip.State) gossip.M
 	return gossip.Member{Name: address, Incarnation: 1, Role: gossip.Coordinator, State: state, Term: term, GRPCAddresses: []string{address}}
 }
 
-// unreachableStore is like the store type gated, but its reads fail too while the gate is closed.
+// unreachableStore is like gatedStore, but its reads fail too while the gate is closed.
 type unreachableStore struct{ gatedStore }
 
 func (u *unreachableStore) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
@@ -115,8 +115,8 @@ func TestFailover_IdleLeaderStepsDownOnGossip(t *testing.T) {
 	})
 }
 
-// runWithoutServer runs a coordinator without a gRPC server until the test ends. The returned channel receives the result
-// of Run.
+// runWithoutServer runs a coordinator without a gRPC server until the test ends. The returned channel receives the
+// result of Run.
 func runWithoutServer(t *testing.T, config Config) (*Coordinator, <-chan error) {
 	t.Helper()
 	c, err := New(config)

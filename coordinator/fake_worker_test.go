@@ -176,7 +176,7 @@ func encodeFrames(content string) []byte {
 	return output.Append(output.Append(b, []byte(content)))
 }
 
-// storedOutcome is like outcome, but writes the output to the store.
+// storedOutcome is like newOutcome, but writes the output to the store.
 func (f *fakeWorker) storedOutcome(l *workpb.Lease, content string) *workpb.Outcome {
 	f.Helper()
 	o := newOutcome(l, content)

@@ -12,6 +12,10 @@ import (
 	"github.com/millrace/millrace/internal/cluster/gossip"
 )
 
+// Gossip reports which processes of the cluster are alive, independently of their sessions. The event loop keeps the
+// latest report about each member. Reports about coordinators affect the election, and those about workers become
+// events for the ledger. A member's incarnation increases when its process restarts.
+
 // ObserveMember passes gossip's current view of a member to the coordinator. Call it for every change, in order. It may
 // block.
 func (c *Coordinator) ObserveMember(m gossip.Member) {
@@ -20,12 +24,14 @@ func (c *Coordinator) ObserveMember(m gossip.Member) {
 
 func (loop *eventLoop) handleMemberUpdate(m gossip.Member) {
 	loop.recordHandover(m)
-	switch newest := m.Incarnation >= loop.gossipMembers[m.Name].Incarnation; {
-	case newest && m.State == gossip.Unknown:
+	isLatestProcess := m.Incarnation >= loop.gossipMembers[m.Name].Incarnation
+	switch {
+	case isLatestProcess && m.State == gossip.Unknown:
 		delete(loop.gossipMembers, m.Name)
-	case newest:
+	case isLatestProcess:
 		loop.gossipMembers[m.Name] = m
 	}
+
 	if m.Role == gossip.Coordinator {
 		loop.handleCoordinatorGossip(m)
 		loop.recheckLeadership()
@@ -35,17 +41,19 @@ func (loop *eventLoop) handleMemberUpdate(m gossip.Member) {
 	}
 }
 
-// handleGossip handles news from gossip about a member. For a worker, it passes the gossip state to the ledger. For a
+// handleGossip handles gossip's report about a member. For a worker, it passes the gossip state to the ledger. For a
 // coordinator that leads with a different store, it logs a warning.
 func (l *leader) handleGossip(m gossip.Member) {
 	if l.leadsAnotherLog(m) {
+		// Wait for the log to confirm that this coordinator still leads; see leadsAnotherLog.
 		l.dispatcher.WhenDurable(func() {
 			l.logger.Warn("another coordinator of this cluster uses a different store: jobs and workers are split between the two; "+
 				"stop one of them and restart its workers, or give both the same --store", "name", m.Name, "addresses", m.GRPCAddresses)
 		})
 	}
 	if m.Role == gossip.Worker {
-		l.applyEvent(ledger.GossipStateChanged{Worker: model.WorkerID(m.Name), Incarnation: m.Incarnation, State: gossipStateToProto[m.State]})
+		state := gossipStateToProto[m.State]
+		l.applyEvent(ledger.GossipStateChanged{Worker: model.WorkerID(m.Name), Incarnation: m.Incarnation, State: state})
 	}
 }
 
@@ -54,26 +62,29 @@ func (l *leader) handleGossip(m gossip.Member) {
 // equal or higher term would have deposed this leader. So the answer is reliable only after the log has confirmed
 // that this coordinator still leads.
 func (l *leader) leadsAnotherLog(m gossip.Member) bool {
-	return isLiveCoordinator(m) && m.Term > 0 && (m.LogName != l.logName || m.Term >= uint64(l.termFence.Term))
+	isLeader := isLiveCoordinator(m) && m.Term > 0
+	return isLeader && (m.LogName != l.logName || m.Term >= uint64(l.termFence.Term))
 }
 
 // gossipStateToProto maps the gossip states of a member to the enum that the ledger uses.
 var gossipStateToProto = map[gossip.State]pb.GossipState{
-	gossip.Alive: pb.GossipState_GOSSIP_STATE_ALIVE, gossip.Suspect: pb.GossipState_GOSSIP_STATE_SUSPECT,
-	gossip.Dead: pb.GossipState_GOSSIP_STATE_DEAD, gossip.Left: pb.GossipState_GOSSIP_STATE_LEFT,
+	gossip.Alive:   pb.GossipState_GOSSIP_STATE_ALIVE,
+	gossip.Suspect: pb.GossipState_GOSSIP_STATE_SUSPECT,
+	gossip.Dead:    pb.GossipState_GOSSIP_STATE_DEAD,
+	gossip.Left:    pb.GossipState_GOSSIP_STATE_LEFT,
 }
 
 // otherLeaderHint returns a hint for the user that a live worker may be attached to another leader. It returns "" if
 // gossip knows no other leader.
 func (l *leader) otherLeaderHint() string {
-	var where []string
+	var addresses []string
 	for _, name := range slices.Sorted(maps.Keys(l.gossipMembers)) {
 		if m := l.gossipMembers[name]; l.leadsAnotherLog(m) {
-			where = append(where, m.GRPCAddresses...)
+			addresses = append(addresses, m.GRPCAddresses...)
 		}
 	}
-	if len(where) == 0 {
+	if len(addresses) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("it may be attached to the coordinator at %s, which is in this cluster but uses a different store: stop one of the two, and restart its workers", strings.Join(where, ", "))
+	return fmt.Sprintf("it may be attached to the coordinator at %s, which is in this cluster but uses a different store: stop one of the two, and restart its workers", strings.Join(addresses, ", "))
 }

@@ -18,6 +18,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/mask"
 )
 
+// The overview summarizes the cluster for the web page. It consists of current counts, a history of slot usage, and a
+// list of attention items: problems that someone should look at, such as a failed job or a worker with a full disk.
+
 // The usage history of a cluster covers 10 minutes.
 const (
 	usageMeasureInterval  = time.Second
@@ -28,8 +31,8 @@ const (
 // Limits for the overview's list of items that need attention.
 const (
 	maxAttentionItems = 20
-	// maxAttentionItemsPerKind limits how many attention items of one kind the overview lists. This keeps, for example, many
-	// failed jobs from crowding out a worker under disk pressure.
+	// maxAttentionItemsPerKind limits how many attention items of one kind the overview lists. This keeps, for example,
+	// many failed jobs from crowding out a worker under disk pressure.
 	maxAttentionItemsPerKind = 5
 	maxAttentionTextBytes    = 300
 	// failedJobDisplayPeriod is how long the overview lists a failed job.
@@ -46,62 +49,81 @@ type usageHistory struct {
 
 // recordUsage adds the cluster's current load to the usage history. It passes no event to the ledger.
 func (l *leader) recordUsage() {
-	h, u := &l.usageHistory, l.ledger.SlotUsage()
-	h.busySlotSum += u.BusySlots
-	h.measurementCount++
-	if h.measurementCount < measurementsPerSample {
+	history := &l.usageHistory
+	usage := l.ledger.SlotUsage()
+	history.busySlotSum += usage.BusySlots
+	history.measurementCount++
+	if history.measurementCount < measurementsPerSample {
 		return
 	}
+
+	// Turn the measurements into a sample, and drop the oldest sample if the history is full.
 	now := l.now.Add(awake.Since(l.clockAdvancedAt))
-	_, wanted := l.ledger.WantedSlotsAndWorkers(nil, now)
-	samples := append(h.samples, &pb.ClusterSample{
-		Time: wire.TimeToProto(now.Add(l.ledger.State().ClockSkew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),
-		Slots: uint32(u.Slots), BusySlots: float32(h.busySlotSum) / measurementsPerSample,
+	_, wantedWorkers := l.ledger.WantedSlotsAndWorkers(nil, now)
+	samples := append(history.samples, &pb.ClusterSample{
+		Time:          wire.TimeToProto(now.Add(l.ledger.State().ClockSkew)),
+		Workers:       uint32(usage.Workers),
+		WantedWorkers: uint32(wantedWorkers),
+		Slots:         uint32(usage.Slots),
+		BusySlots:     float32(history.busySlotSum) / measurementsPerSample,
 	})
-	*h = usageHistory{samples: samples[max(len(samples)-maxUsageSamples, 0):]}
+	*history = usageHistory{samples: samples[max(len(samples)-maxUsageSamples, 0):]}
 }
 
 // buildOverview describes the cluster. The counts cover all jobs, but texts are included only for jobs that the caller
 // may read.
 func (in *inspectCall) buildOverview() *pb.Overview {
-	u := in.ledger.SlotUsage()
-	_, wanted := in.ledger.WantedSlotsAndWorkers(nil, in.now)
-	caller, secured := identity.PeerFromContext(in.callCtx)
-	o := &pb.Overview{
-		Now: wire.TimeToProto(in.now.Add(in.ledger.State().ClockSkew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),
-		Slots: uint32(u.Slots), BusySlots: uint32(u.BusySlots), History: slices.Clone(in.usageHistory.samples),
-		MayOperate: !secured || caller.Has(identity.Operator),
+	usage := in.ledger.SlotUsage()
+	_, wantedWorkers := in.ledger.WantedSlotsAndWorkers(nil, in.now)
+	caller, usesTLS := identity.PeerFromContext(in.callCtx)
+	overview := &pb.Overview{
+		Now:           wire.TimeToProto(in.now.Add(in.ledger.State().ClockSkew)),
+		Workers:       uint32(usage.Workers),
+		WantedWorkers: uint32(wantedWorkers),
+		Slots:         uint32(usage.Slots),
+		BusySlots:     uint32(usage.BusySlots),
+		History:       slices.Clone(in.usageHistory.samples),
+		MayOperate:    !usesTLS || caller.Has(identity.Operator),
 	}
 	for _, p := range in.ledger.Pools() {
 		row, _ := mask.Excerpt(nil, p, maxInspectRowBytes)
-		o.Pools = append(o.Pools, row)
+		overview.Pools = append(overview.Pools, row)
 	}
+
+	// Count the jobs, and collect those that need attention.
 	var failed, waiting, behind []*state.Job
 	for _, j := range in.ledger.State().Jobs {
 		switch {
 		case j.PublicState() == pb.JobState_JOB_STATE_FAILED && in.now.Sub(j.EndedAt) < failedJobDisplayPeriod:
 			failed = append(failed, j)
 		case j.Phase.HasEnded():
+			// Other ended jobs are not shown.
 		case in.ledger.HasLeases(j.ID):
-			o.RunningJobs++
+			overview.RunningJobs++
 			if lag, target := in.streamLag(j); target > 0 && lag > target {
 				behind = append(behind, j)
-				o.LongestLag = durationpb.New(max(lag, o.LongestLag.AsDuration()))
+				overview.LongestLag = durationpb.New(max(lag, overview.LongestLag.AsDuration()))
 			}
 		default:
-			o.WaitingJobs++
+			overview.WaitingJobs++
 			if !j.IsPaused && in.now.Sub(j.SubmittedAt) >= waitingJobDisplayDelay {
 				waiting = append(waiting, j)
 			}
 		}
 	}
+	overview.StreamsBehind = uint32(len(behind))
+
 	// Put the newest failures first. For waiting jobs, the oldest matter most, so their order stays.
 	slices.Reverse(failed)
-	all := slices.Concat(in.certificateAttentionItems(), in.jobAttentionItems(failed, in.formatFailure), in.jobAttentionItems(behind, in.formatLag),
-		in.workerAttentionItems(), in.jobAttentionItems(waiting, in.formatWaitReasons))
-	o.StreamsBehind = uint32(len(behind))
-	o.Attention = all[:min(len(all), maxAttentionItems)]
-	return o
+	items := slices.Concat(
+		in.certificateAttentionItems(),
+		in.jobAttentionItems(failed, in.formatFailure),
+		in.jobAttentionItems(behind, in.formatLag),
+		in.workerAttentionItems(),
+		in.jobAttentionItems(waiting, in.formatWaitReasons),
+	)
+	overview.Attention = items[:min(len(items), maxAttentionItems)]
+	return overview
 }
 
 // streamLag returns a stream's lag and its latency target. Both are 0 for other jobs.
@@ -124,27 +146,31 @@ func (in *inspectCall) formatFailure(j *state.Job) string {
 }
 
 func (in *inspectCall) formatWaitReasons(j *state.Job) string {
-	reasons := slices.DeleteFunc(in.ledger.WaitReasons(j.ID), func(r placement.Reason) bool { return r.Kind == placement.AwaitsUpstreamStage })
+	awaitsUpstream := func(r placement.Reason) bool { return r.Kind == placement.AwaitsUpstreamStage }
+	reasons := slices.DeleteFunc(in.ledger.WaitReasons(j.ID), awaitsUpstream)
 	return "It waits: " + cmp.Or(placement.FormatReasons(reasons), "other jobs come first") + "."
 }
 
-// jobAttentionItems returns an attention item for each of the given jobs, up to maxAttentionItemsPerKind items. It skips jobs that the
-// caller may not read.
+// jobAttentionItems returns an attention item for each of the given jobs, up to maxAttentionItemsPerKind items. It
+// skips jobs that the caller may not read.
 func (in *inspectCall) jobAttentionItems(jobs []*state.Job, format func(*state.Job) string) (list []*pb.Attention) {
 	for _, j := range jobs {
 		if len(list) == maxAttentionItemsPerKind || !in.isCallerAllowed(in.callCtx, j, actionView) {
 			continue
 		}
-		a := &pb.Attention{Job: in.jobIDs.format(j.ID), Title: wire.JobTitle(j), Text: "Its definition can't be read from the store."}
+
+		// The text may contain secrets. Finding them can require a read from the store, which the event loop must not
+		// wait for, so the item has a fallback text until then.
+		item := &pb.Attention{Job: in.jobIDs.format(j.ID), Title: wire.JobTitle(j), Text: "Its definition can't be read from the store."}
 		text := format(j)
 		ref := newSpecRef(j)
 		in.runAfterLoop(func() {
 			if secrets, err := in.loadSecrets(in.callCtx, ref); err == nil {
 				text, _ = secrets.Start(text, maxAttentionTextBytes)
-				a.Text, _, _ = strings.Cut(text, "\n")
+				item.Text, _, _ = strings.Cut(text, "\n")
 			}
 		})
-		list = append(list, a)
+		list = append(list, item)
 	}
 	return list
 }

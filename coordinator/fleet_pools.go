@@ -13,6 +13,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A pool is a process that starts workers, for example through Slurm. The coordinator never calls a pool. Instead, each
+// pool reports its state periodically, and the response tells it how many workers the jobs could use.
+
 // maxPoolReasonBytes limits the length of the reason text in a pool's report, in bytes.
 const maxPoolReasonBytes = 1_000
 
@@ -25,11 +28,13 @@ func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) 
 	if err != nil {
 		return nil, err
 	}
+
 	// A stale answer is acceptable: reports are not in the log, and the pool's next report gets a corrected
 	// answer.
 	const allowStale = true
 	return callLoop(withAllowStale(ctx, allowStale), l, func() (*pb.ReportPoolResponse, error) {
-		if l.applyEvent(ledger.PoolReported{Pool: sanitizePoolReport(r.Pool), IsShuttingDown: r.Ends}).Code == ledger.ResponseLimitReached {
+		response := l.applyEvent(ledger.PoolReported{Pool: sanitizePoolReport(r.Pool), IsShuttingDown: r.Ends})
+		if response.Code == ledger.ResponseLimitReached {
 			return nil, rpc.Errorf(api.Full, "the cluster has %d pools, which is the limit; end one of them", ledger.MaxPools)
 		}
 		return l.ledger.PoolResponse(r.Pool.Name), nil
@@ -39,9 +44,15 @@ func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) 
 // sanitizePoolReport returns a copy of a pool's report, with shortened texts and without unknown protobuf fields.
 func sanitizePoolReport(p *pb.Pool) *pb.Pool {
 	sanitized := &pb.Pool{
-		Name: p.Name, Launcher: protocol.Clip(p.Launcher, maxNameBytes), Min: p.Min, Max: p.Max, Pending: p.Pending, Failing: p.Failing,
-		Capacity: p.Capacity, MemoryCapacity: p.MemoryCapacity,
-		Reason: strings.Join(strings.Fields(protocol.Clip(p.Reason, maxPoolReasonBytes)), " "),
+		Name:           p.Name,
+		Launcher:       protocol.Clip(p.Launcher, maxNameBytes),
+		Min:            p.Min,
+		Max:            p.Max,
+		Pending:        p.Pending,
+		Failing:        p.Failing,
+		Capacity:       p.Capacity,
+		MemoryCapacity: p.MemoryCapacity,
+		Reason:         strings.Join(strings.Fields(protocol.Clip(p.Reason, maxPoolReasonBytes)), " "),
 	}
 	for _, host := range p.UsableHosts[:min(len(p.UsableHosts), protocol.MaxUsableHosts)] {
 		sanitized.UsableHosts = append(sanitized.UsableHosts, protocol.Clip(host, protocol.MaxHostBytes))
@@ -54,7 +65,9 @@ func sanitizePoolReport(p *pb.Pool) *pb.Pool {
 
 // checkPoolReport validates a pool's report.
 func checkPoolReport(r *pb.ReportPoolRequest) error {
-	switch p, name := r.GetPool(), r.GetPool().GetName(); {
+	p := r.GetPool()
+	name := p.GetName()
+	switch {
 	case name == "" || len(name) > maxNameBytes || strings.ContainsFunc(name, isInvalidNameRune):
 		return rpc.Errorf(api.Invalid, "the pool's name is %q; it must have 1 to %d bytes, without slashes and spaces", protocol.Clip(name, maxQuotedNameBytes), maxNameBytes)
 	case !r.Ends && p.Max < max(p.Min, 1):

@@ -22,6 +22,7 @@ func (s *fleetService) ScalePool(ctx context.Context, r *pb.ScalePoolRequest) (*
 		if err := checkPoolRange(p, p.Requested); err != nil {
 			return nil, err
 		}
+
 		l.logger.Info("a pool is scaled", "pool", p.Name, "min", p.Requested.Min, "max", p.Requested.Max)
 		l.applyEvent(ledger.PoolScaled{Pool: p.Name, Range: p.Requested})
 		return &pb.ScalePoolResponse{Pool: p}, nil
@@ -37,6 +38,7 @@ func choosePool(pools []*pb.Pool, name string) (*pb.Pool, error) {
 		}
 		names = append(names, p.Name)
 	}
+
 	switch {
 	case len(pools) == 0:
 		return nil, rpc.Errorf(api.NotFound, "no pool has reported to the coordinator, and workers that were started by hand belong to no pool: "+

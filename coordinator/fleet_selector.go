@@ -15,6 +15,10 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
+// An operator chooses the workers to drain or cordon with a selector, which lists names and labels. A worker is
+// selected if the selector names it or its host, or if it has all of the labels. A name that matches nothing is an
+// error, since it is probably mistyped, whereas labels may match no worker.
+
 // Limits of operators' requests.
 const (
 	maxSelectorNames  = 10_000
@@ -34,8 +38,8 @@ func checkSelector(selector *pb.WorkerSelector) error {
 	return nil
 }
 
-// selectableWorkers returns the workers that can take an operator's order. A dead worker is left out unless it is cordoned,
-// because a cordon outlives its worker.
+// selectableWorkers returns the workers that can take an operator's order. A dead worker is left out unless it is
+// cordoned, because a cordon outlives its worker.
 func (l *leader) selectableWorkers() []placement.WorkerView {
 	return slices.DeleteFunc(l.ledger.WorkerViews(l.now), func(v placement.WorkerView) bool {
 		_, dead := l.ledger.DeadWorkerView(v.Worker.ID, l.now)
@@ -46,50 +50,55 @@ func (l *leader) selectableWorkers() []placement.WorkerView {
 // selectWorkers returns the workers that match a selector, sorted by name. A name that matches no worker is treated as
 // a host name, and selects all workers on that host.
 func selectWorkers(selector *pb.WorkerSelector, workers []placement.WorkerView) ([]model.WorkerID, error) {
-	named := make(map[model.WorkerID]bool)
+	unmatchedNames := make(map[string]bool)
 	for _, name := range selector.GetNames() {
-		named[model.WorkerID(name)] = true
+		unmatchedNames[name] = true
 	}
-	hosts := maps.Clone(named)
-	for _, v := range workers {
-		delete(hosts, v.Worker.ID)
+	hostNames := maps.Clone(unmatchedNames)
+	for _, w := range workers {
+		delete(hostNames, string(w.Worker.ID))
 	}
-	// Absent workers have an empty host name, which must not match any selector.
-	delete(hosts, "")
+	delete(hostNames, "") // absent workers have an empty host name, which must not match any selector
+
 	var ids []model.WorkerID
-	for _, v := range workers {
-		if host := model.WorkerID(v.Host); named[v.Worker.ID] || hosts[host] || matchesLabels(v.Labels, selector.GetLabels()) {
-			ids = append(ids, v.Worker.ID)
-			delete(named, v.Worker.ID)
-			if hosts[host] {
-				delete(named, host)
+	for _, w := range workers {
+		name, host := string(w.Worker.ID), string(w.Host)
+		if unmatchedNames[name] || hostNames[host] || matchesLabels(w.Labels, selector.GetLabels()) {
+			ids = append(ids, w.Worker.ID)
+			delete(unmatchedNames, name)
+			if hostNames[host] {
+				delete(unmatchedNames, host)
 			}
 		}
 	}
+
 	for _, name := range selector.GetNames() {
-		if named[model.WorkerID(name)] {
-			return nil, rpc.Errorf(api.NotFound, "there is no worker %q, or it is dead; %s", protocol.Clip(name, maxQuotedNameBytes), suggestWorkerNames(name, workers))
+		if unmatchedNames[name] {
+			return nil, rpc.Errorf(api.NotFound, "there is no worker %q, or it is dead; %s",
+				protocol.Clip(name, maxQuotedNameBytes), suggestWorkerNames(name, workers))
 		}
 	}
 	return ids, nil
 }
 
-// matchesLabels reports whether the map has contains every entry of the map labels. It returns false if labels is empty.
+// matchesLabels reports whether a worker has all of the given labels. An empty set of labels matches no worker.
 func matchesLabels(workerLabels, labels map[string]string) bool {
 	return len(labels) > 0 && needs.Includes(workerLabels, labels)
 }
 
-// suggestWorkerNames returns a suggestion for a mistyped worker name. It lists the workers whose names share the longest
-// prefix with that name.
+// suggestWorkerNames returns a suggestion for a mistyped worker name. It lists the workers whose names share the
+// longest prefix with that name.
 func suggestWorkerNames(name string, workers []placement.WorkerView) string {
 	if len(workers) == 0 {
 		return "none is known"
 	}
+
 	names := make([]string, len(workers))
 	for i, v := range workers {
 		names[i] = string(v.Worker.ID)
 	}
 	slices.SortStableFunc(names, func(a, b string) int { return commonPrefixLength(name, b) - commonPrefixLength(name, a) })
+
 	if len(names) > maxSuggestedNames {
 		return "similar names are " + strings.Join(names[:maxSuggestedNames], ", ")
 	}

@@ -15,6 +15,10 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
+// FleetService lets operators list workers and take them out of service. A cordoned worker receives no new leases, but
+// stays attached. A drained worker finishes its batches and then exits. The service's calls about pools, bans and
+// coordinators are in the files for those subjects.
+
 // fleetService implements the calls for operators.
 type fleetService struct {
 	pb.UnimplementedFleetServiceServer
@@ -30,6 +34,7 @@ func (s *fleetService) ListWorkers(ctx context.Context, r *pb.ListWorkersRequest
 	if err != nil {
 		return nil, err
 	}
+
 	return callLoop(withAllowStale(ctx, r.GetAllowStale()), l, func() (*pb.ListWorkersResponse, error) {
 		list := &pb.ListWorkersResponse{Pools: l.ledger.Pools()}
 		for _, v := range l.ledger.WorkerViewsIncludingDead(l.now) {
@@ -44,17 +49,18 @@ func (s *fleetService) ListWorkers(ctx context.Context, r *pb.ListWorkersRequest
 
 // DrainWorkers makes workers finish their batches and exit.
 func (s *fleetService) DrainWorkers(ctx context.Context, r *pb.DrainWorkersRequest) (*pb.DrainWorkersResponse, error) {
-	within, err := parseDrainTimeout(r.GetWithin())
+	timeout, err := parseDrainTimeout(r.GetWithin())
 	if err != nil {
 		return nil, err
 	}
+
 	workers, err := s.applyToWorkers(ctx, r.GetWorkers(), func(l *leader, ids []model.WorkerID) error {
 		logger := l.logger
-		if within != model.Forever {
-			logger = logger.With("within", within)
+		if timeout != model.Forever {
+			logger = logger.With("within", timeout)
 		}
 		logger.Info("workers are drained", "workers", ids)
-		l.applyEvent(ledger.WorkerDrainRequested{Workers: ids, Timeout: within})
+		l.applyEvent(ledger.WorkerDrainRequested{Workers: ids, Timeout: timeout})
 		return nil
 	})
 	return &pb.DrainWorkersResponse{Workers: workers}, err
@@ -86,7 +92,8 @@ func (s *fleetService) UncordonWorkers(ctx context.Context, r *pb.UncordonWorker
 func (s *fleetService) setCordoned(ctx context.Context, selector *pb.WorkerSelector, cordoned bool) ([]*pb.Worker, error) {
 	return s.applyToWorkers(ctx, selector, func(l *leader, ids []model.WorkerID) error {
 		l.logger.Info("workers are cordoned or uncordoned", "workers", ids, "cordoned", cordoned)
-		if l.applyEvent(ledger.WorkersCordoned{Workers: ids, Cordoned: cordoned}).Code == ledger.ResponseLimitReached {
+		response := l.applyEvent(ledger.WorkersCordoned{Workers: ids, Cordoned: cordoned})
+		if response.Code == ledger.ResponseLimitReached {
 			return rpc.Errorf(api.Full, "too many workers are cordoned; uncordon the ones that no longer exist")
 		}
 		return nil
@@ -100,11 +107,14 @@ func (s *fleetService) applyToWorkers(
 	if err := checkSelector(selector); err != nil {
 		return nil, err
 	}
+
 	return callLoopAsLeader(ctx, s.c, func(l *leader) (views []*pb.Worker, err error) {
 		ids, err := selectWorkers(selector, l.selectableWorkers())
-		if len(ids) > 0 {
-			err = apply(l, ids)
+		if err != nil || len(ids) == 0 {
+			return nil, err
 		}
+
+		err = apply(l, ids)
 		for _, id := range ids {
 			if v, ok := l.ledger.WorkerView(id, l.now); ok {
 				views = append(views, l.buildWorkerView(v))

@@ -20,6 +20,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// The ledger holds everything about a worker that affects scheduling. This file keeps the remaining details, such as
+// the worker's version, and combines both into log lines and into the views that clients see.
+
 // workerInfo is the information about a worker that the leader keeps outside the ledger.
 type workerInfo struct {
 	attachInfo       attachInfo         // from the worker's last session
@@ -42,7 +45,8 @@ func (w *workerInfo) explainState(v placement.WorkerView, now model.Time) string
 	if !w.wasDiskFullRecently(now) || v.IsDiskFull {
 		return v.StateReason
 	}
-	return strings.TrimSuffix(fmt.Sprintf("its disk was full %v ago (see its log); %s", now.Sub(w.diskFullAt).Round(time.Second), v.StateReason), "; ")
+	age := now.Sub(w.diskFullAt).Round(time.Second)
+	return strings.TrimSuffix(fmt.Sprintf("its disk was full %v ago (see its log); %s", age, v.StateReason), "; ")
 }
 
 // recordFullDisk records a full disk that a worker reports with its outcomes.
@@ -75,35 +79,40 @@ func (t workerTable) getOrCreate(id model.WorkerID) *workerInfo {
 	return t[id]
 }
 
-// handleWorkerChanged writes a log line if a worker's state has changed, or if the reason for its absence has changed. A
-// worker's first attach is logged elsewhere.
+// handleWorkerChanged writes a log line if a worker's state has changed, or if the reason for its absence has changed.
+// A worker's first attach is logged elsewhere.
 func (l *leader) handleWorkerChanged(id model.WorkerID) {
 	info := l.workerInfos[id]
 	if info == nil {
 		return
 	}
 	v, ok := l.ledger.WorkerView(id, l.now)
-	if !ok {
+	if !ok { // the ledger has forgotten the worker
 		info.stopPortProbe()
 		delete(l.workerInfos, id)
 		return
 	}
+
 	previousState := info.lastLoggedState
 	previousReason := info.lastLoggedReason
 	info.lastLoggedState = v.State
 	info.lastLoggedReason = v.StateReason
-	hasChanged := v.State != previousState || v.State == pb.WorkerState_WORKER_STATE_DISCONNECTED && v.StateReason != previousReason
-	if !hasChanged || previousState == pb.WorkerState_WORKER_STATE_UNSPECIFIED && v.State == pb.WorkerState_WORKER_STATE_READY {
+	hasNewAbsenceReason := v.State == pb.WorkerState_WORKER_STATE_DISCONNECTED && v.StateReason != previousReason
+	hasChanged := v.State != previousState || hasNewAbsenceReason
+	isFirstAttach := previousState == pb.WorkerState_WORKER_STATE_UNSPECIFIED && v.State == pb.WorkerState_WORKER_STATE_READY
+	if !hasChanged || isFirstAttach {
 		return
 	}
+
 	v.StateReason = info.explainState(v, l.now)
 	if v.State == pb.WorkerState_WORKER_STATE_DISK_PRESSURE {
 		if out := l.pendingMessageFor(id, v.Worker.Session); out != nil {
 			out.Warning = "this worker is under disk pressure: " + v.StateReason
 		}
 	}
+
 	level := slog.LevelInfo
-	if v.State == pb.WorkerState_WORKER_STATE_DISK_PRESSURE || v.State == pb.WorkerState_WORKER_STATE_SUSPECTED {
+	if needsAttention(v.State) {
 		level = slog.LevelWarn
 	}
 	l.logger.Log(context.Background(), level, "worker "+formatEnum(v.State), "worker", string(id),
@@ -116,21 +125,23 @@ func formatEnum(value protoreflect.Enum) string { return cmp.Or(jobspec.ShortNam
 
 // buildWorkerView returns the view of a worker for clients.
 func (l *leader) buildWorkerView(v placement.WorkerView) *pb.Worker {
-	m := wire.WorkerToProto(v, l.ledger.State().ClockSkew)
+	worker := wire.WorkerToProto(v, l.ledger.State().ClockSkew)
 	if info := l.workerInfos[v.Worker.ID]; info != nil {
-		m.Version = info.attachInfo.version
-		m.DataRoots = info.attachInfo.dataRoots
-		m.Reason = info.explainState(v, l.now)
+		worker.Version = info.attachInfo.version
+		worker.DataRoots = info.attachInfo.dataRoots
+		worker.Reason = info.explainState(v, l.now)
 	}
-	member := l.gossipMembers[m.GetName()]
-	if m.GetAttached() == nil && m.GetDied() == nil && member.Name != "" {
-		m.Version = member.Version
-		m.Zone = member.Zone
-		m.Slots = uint32(max(member.Slots, 0))
-		m.Incarnation = member.Incarnation
+
+	// Only gossip can describe a worker that has not attached.
+	member := l.gossipMembers[worker.GetName()]
+	if member.Name != "" && worker.GetAttached() == nil && worker.GetDied() == nil {
+		worker.Version = member.Version
+		worker.Zone = member.Zone
+		worker.Slots = uint32(max(member.Slots, 0))
+		worker.Incarnation = member.Incarnation
 	}
 	if v.State == pb.WorkerState_WORKER_STATE_UNATTACHED && member.State == gossip.Alive {
-		m.Reason = cmp.Or(m.Reason, l.otherLeaderHint(), "it has not attached: its log says why")
+		worker.Reason = cmp.Or(worker.Reason, l.otherLeaderHint(), "it has not attached: its log says why")
 	}
-	return m
+	return worker
 }

@@ -63,7 +63,7 @@ type testCoordinator struct {
 	close  func()
 }
 
-// testCoordinatorTimeout limits how long a world may exist.
+// testCoordinatorTimeout limits how long a testCoordinator may exist.
 const testCoordinatorTimeout = 100 * time.Minute
 
 func withCoordinator(t *testing.T, config Config, test func(w *testCoordinator)) {
@@ -130,7 +130,8 @@ func newTestCoordinator(t testing.TB, net *fakeNetwork, config Config) *testCoor
 	return w
 }
 
-// submitReadOnce submits the default spec, after applying the given changes to it. The job's result can be read only once.
+// submitReadOnce submits the default spec, after applying the given changes to it. The job's result can be read only
+// once.
 func (w *testCoordinator) submitReadOnce(key string, change ...func(*pb.JobSpec)) *pb.Job {
 	w.Helper()
 	job, err := w.client.Submit(w.ctx, newSpec(change...), key, api.ReadOnce())

@@ -21,8 +21,18 @@ import (
 	"github.com/millrace/millrace/internal/cluster/relay"
 )
 
+// The leader connects the ledger, which is a pure state machine, to the clock and the network. An event, such as the
+// outcome of a batch, travels as follows, entirely within the event loop:
+//
+//  1. applyEvent passes the event to the dispatcher.
+//  2. The dispatcher calls StepLedger, which runs the ledger with the current time and a random seed. The ledger
+//     returns facts, which are state changes for the log, and orders, which are actions for the leader to perform.
+//  3. The dispatcher calls ExecuteOrder for each order. It defers those that depend on facts, such as an
+//     acknowledgement, until the facts are durable.
+//  4. At the end of the loop's round, flushLogAndSessions starts the log write and sends the workers' messages.
+
 // leader is the state of a coordinator during one term as the leader. Any goroutine may use the first group of
-// fields and the budgets. Only the owner goroutine may use the other fields.
+// fields and the budgets. Only the event loop may use the other fields.
 type leader struct {
 	c      *Coordinator
 	logger *slog.Logger
@@ -59,59 +69,76 @@ type leader struct {
 	usageHistory     usageHistory
 	workerCrashCount int64                    // worker crashes in this term
 	refusalLogLimit  connlimit.LogLimit       // limits log lines, since a refused worker keeps retrying
-	gossipMembers    map[string]gossip.Member // shared with the owner
+	gossipMembers    map[string]gossip.Member // shared with eventLoop
 
 	jobs map[model.JobID]*jobEntry
 	// Limits for streams that watch jobs, read results and upload files.
 	watcherBudget, readerBudget, uploaderBudget *admission.Budget
 }
 
+// newLeader builds a ledger from the replica's state, and begins the given term with it.
 func newLeader(loop *eventLoop, leading consensus.BecameLeader) *leader {
+	config := &loop.c.config
+	inherited := loop.replica.State
+	logID := model.LogID(binary.BigEndian.Uint64(leading.LogName[:]))
+	term := model.Term(leading.Term)
+
 	l := &leader{
-		c: loop.c, logger: loop.logger, wakeTimer: loop.wakeTimer, jobIDs: jobIDCodec{cmp.Or(loop.c.config.JobIDPrefix, newJobIDCodec(leading.LogName).prefix)}, logName: leading.LogName,
+		c:             loop.c,
+		logger:        loop.logger,
+		jobIDs:        jobIDCodec{prefix: cmp.Or(config.JobIDPrefix, newJobIDCodec(leading.LogName).prefix)},
+		termFence:     model.Fence{LogID: logID, Term: term},
+		logName:       leading.LogName,
+		wakeTimer:     loop.wakeTimer,
 		sessions:      make(map[model.WorkerID]*session),
-		jobs:          make(map[model.JobID]*jobEntry),
 		workerInfos:   workerTable{},
 		gossipMembers: loop.gossipMembers,
+		jobs:          make(map[model.JobID]*jobEntry),
 
-		watcherBudget:  admission.NewBudget(int64(loop.c.config.MaxWatchers), "too many calls watch jobs"),
-		readerBudget:   admission.NewBudget(int64(loop.c.config.MaxReaders), "too many calls read results"),
-		uploaderBudget: admission.NewBudget(int64(loop.c.config.MaxReaders), "too many calls upload files"),
+		watcherBudget:  admission.NewBudget(int64(config.MaxWatchers), "too many calls watch jobs"),
+		readerBudget:   admission.NewBudget(int64(config.MaxReaders), "too many calls read results"),
+		uploaderBudget: admission.NewBudget(int64(config.MaxReaders), "too many calls upload files"),
 	}
-	for _, j := range loop.replica.State.Jobs {
-		l.jobOwners.Store(j.ID, ownershipFromSettings(j.Settings))
+	for _, job := range inherited.Jobs {
+		l.jobOwners.Store(job.ID, ownershipFromSettings(job.Settings))
 	}
 	l.termCtx, l.endTerm = context.WithCancelCause(context.Background())
-	l.termFence = model.Fence{LogID: model.LogID(binary.BigEndian.Uint64(leading.LogName[:])), Term: model.Term(leading.Term)}
 	l.housekeeper = newHousekeeper(l)
 	l.healthyPeriod.Store(newHealthyPeriod(l.termCtx))
-	durableFacts := loop.replica.State.FactCount
-	l.ledger = ledger.New(loop.c.config.ledgerConfig(), loop.replica.State, l.termFence.LogID, l.termFence.Term, loop.c.wallTimeIgnoringForwardJumps())
-	var durableLog dispatch.Log
+
+	// Count the durable facts before the new ledger, which modifies the inherited state, can add its own.
+	durableFacts := inherited.FactCount
+	l.ledger = ledger.New(config.ledgerConfig(), inherited, logID, term, loop.c.wallTimeIgnoringForwardJumps())
+	var durableLog dispatch.Log // must be a nil interface, and not a nil pointer, if there is no log
 	if loop.log != nil {
 		durableLog = loop.log
 	}
 	l.dispatcher = dispatch.New(l.ledger, durableFacts, durableLog, l)
+
+	// Start the ledger's clock. The first tick also sets the timer.
 	l.now = l.ledger.Now()
 	l.clockAdvancedAt = awake.Now()
 	l.advanceClock()
 	l.applyEvent(ledger.Ticked{})
+
 	l.housekeeper.sweepMissedDeletions()
 	return l
 }
 
-// advanceClock advances the ledger's time by the time that has elapsed since the last tick. It runs once for each round of
-// calls. A change of the wall clock doesn't affect the ledger's time, only the times shown to users.
+// advanceClock advances the ledger's time by the time that has elapsed since the previous call. It runs once for each
+// round of calls. A change of the wall clock doesn't affect the ledger's time, only the times shown to users.
 func (l *leader) advanceClock() {
 	now := awake.Now()
 	l.now = l.now.Add(now.Sub(l.clockAdvancedAt))
 	l.clockAdvancedAt = now
-	if wall := l.c.config.wallTime(time.Now()); l.ledger.HasWallClockJumped(l.now, wall) {
-		l.applyEvent(ledger.WallClockRead{WallTime: wall})
-		// Don't warn in a local run, where suspending the process with Ctrl-Z also looks like a clock change.
-		if l.c.config.InProcessWorker {
-			return
-		}
+
+	wall := l.c.config.wallTime(time.Now())
+	if !l.ledger.HasWallClockJumped(l.now, wall) {
+		return
+	}
+	l.applyEvent(ledger.WallClockRead{WallTime: wall})
+	// Don't warn in a local run, where suspending the process with Ctrl-Z also looks like a clock change.
+	if !l.c.config.InProcessWorker {
 		l.logger.Warn("the clock was set, or differs from the previous leader's: keep times and deadlines count only the time that has passed",
 			"skew", l.ledger.State().ClockSkew.Round(time.Second))
 	}
@@ -128,19 +155,21 @@ func (c *Coordinator) wallTimeIgnoringForwardJumps() model.Time {
 func (l *leader) applyEvent(e ledger.Event) *ledger.Response { return l.dispatcher.HandleEvent(e) }
 
 // StepLedger passes an event from the dispatcher to the ledger, and sets the timer for the next tick.
-func (l *leader) StepLedger(e ledger.Event) ledger.Decision {
-	d := l.ledger.Step(l.now, rand.Uint64(), e)
-	_, ticked := e.(ledger.Ticked)
-	// Also reset the timer if it fired too early for the ledger. That happens after Ctrl-Z, because the timer
-	// keeps running while the process is suspended.
-	if cameEarly := ticked && d.WakeAt > l.now; cameEarly || d.WakeAt != l.wakeAt {
-		l.wakeAt = d.WakeAt
-		l.wakeTimer.Reset(max(0, d.WakeAt.Sub(l.now)))
+func (l *leader) StepLedger(event ledger.Event) ledger.Decision {
+	decision := l.ledger.Step(l.now, rand.Uint64(), event)
+
+	// Reset the timer if the ledger wants a different time, or if the timer fired too early for the ledger. The latter
+	// happens after Ctrl-Z, because the timer keeps running while the process is suspended.
+	_, isTick := event.(ledger.Ticked)
+	firedEarly := isTick && decision.WakeAt > l.now
+	if firedEarly || decision.WakeAt != l.wakeAt {
+		l.wakeAt = decision.WakeAt
+		l.wakeTimer.Reset(max(0, decision.WakeAt.Sub(l.now)))
 	}
-	return d
+	return decision
 }
 
-// flushLogAndSessions ends a round of steps: it starts the log write and sends the workers' messages.
+// flushLogAndSessions ends a round of the event loop: it starts the log write and sends the workers' messages.
 func (l *leader) flushLogAndSessions() {
 	l.dispatcher.FlushDeferredOrders()
 	l.flushSessions()

@@ -15,8 +15,11 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// A leader hands over only to a standby that has read the leader's latest log entry. Comparing the log names is
-// not enough, because the standby may be using a copy of the store, which has the same log name.
+// An operator drains the leader to replace it without waiting for a failure. The leader writes a log entry, waits until
+// a standby has read that entry, and then exits. The standby takes over when gossip reports the exit.
+//
+// Waiting for the entry proves that the standby shares the leader's store. Comparing the log names is not enough,
+// because the standby may be using a copy of the store, which has the same log name.
 
 // standbyCatchUpTimeout is how long a standby may take to read the leader's latest entry.
 const standbyCatchUpTimeout = 15 * time.Second
@@ -26,6 +29,7 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordina
 	if r.GetAddress() == "" || r.GetTerm() == 0 {
 		return nil, rpc.Errorf(api.Invalid, "the request names no leader: give the address and the term that DescribeCoordinator reports")
 	}
+
 	c := s.c
 	// callLoopAsLeader also writes a log entry, which the standby must then read.
 	peers, err := callLoopAsLeader(ctx, c, func(*leader) ([]string, error) { return c.loop.livePeerAddresses(), nil })
@@ -33,21 +37,26 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordina
 		return nil, err
 	}
 	own, err := c.confirmedLeaderStatus(ctx)
-	switch named := r.GetAddress() == own.GetAddress(); {
-	case err != nil:
+	if err != nil {
 		return nil, err
-	case !named && r.GetTerm() < own.GetTerm(): // the client is retrying, because the first answer was lost
+	}
+
+	// Drain only the leader that the request names, so that a repeated request doesn't drain its successor too.
+	namesThisLeader := r.GetAddress() == own.GetAddress()
+	switch {
+	case !namesThisLeader && r.GetTerm() < own.GetTerm(): // the client is retrying, because the first response was lost
 		return &pb.DrainCoordinatorResponse{Ends: r.GetAddress(), Next: own.GetAddress()}, nil
-	case !named || r.GetTerm() != own.GetTerm():
+	case !namesThisLeader || r.GetTerm() != own.GetTerm():
 		return nil, rpc.Errorf(api.Conflict, "the leader has changed: %s leads in term %d, and was not drained; check with millrace admin coordinators, and drain it if you still want to",
 			own.GetAddress(), own.GetTerm())
 	}
+
 	next, err := c.findCaughtUpStandby(ctx, peers, own)
 	if err != nil {
 		return nil, err
 	}
 	c.config.Logger.Info("this coordinator is drained", "next", next)
-	// Leave lets running calls finish, so the client still gets the answer.
+	// OnDrained lets running calls finish, so the client still receives the response.
 	c.config.OnDrained()
 	return &pb.DrainCoordinatorResponse{Ends: own.GetAddress(), Next: next}, nil
 }
@@ -59,13 +68,16 @@ type handoverStatus struct {
 	isLatestChange        bool   // that leader's orderly exit is the latest change among the coordinators
 }
 
-// recordHandover updates o.handover with news from gossip. Call it before the news is saved in o.members.
+// recordHandover updates loop.handover with a change that gossip reports. It compares m with the previous state, so it
+// must be called before m is saved in loop.gossipMembers.
 func (loop *eventLoop) recordHandover(m gossip.Member) {
-	known := loop.gossipMembers[m.Name].Incarnation
-	if m.Role != gossip.Coordinator || m.Incarnation < known {
+	knownIncarnation := loop.gossipMembers[m.Name].Incarnation
+	if m.Role != gossip.Coordinator || m.Incarnation < knownIncarnation {
 		return
 	}
-	switch joined := m.State == gossip.Alive && m.Incarnation > known; {
+
+	joined := m.State == gossip.Alive && m.Incarnation > knownIncarnation
+	switch {
 	case m.State == gossip.Left:
 		loop.handover.isLatestChange = slices.Contains(m.GRPCAddresses, loop.handover.previousLeaderAddress)
 	case joined && loop.leader != nil:
@@ -94,16 +106,21 @@ func isLiveCoordinator(m gossip.Member) bool {
 func (c *Coordinator) findCaughtUpStandby(ctx context.Context, peers []string, leader *pb.DescribeCoordinatorResponse) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, standbyCatchUpTimeout)
 	defer cancel()
+
 	type verdict struct {
 		address string
 		err     error
 	}
 	verdicts := make(chan verdict, len(peers))
 	for _, address := range peers {
-		if !c.goroutines.tryGo(func() { verdicts <- verdict{address, c.awaitStandbyCatchUp(ctx, address, leader)} }) {
+		started := c.goroutines.tryGo(func() {
+			verdicts <- verdict{address: address, err: c.awaitStandbyCatchUp(ctx, address, leader)}
+		})
+		if !started {
 			return "", errStopped
 		}
 	}
+
 	var reasons strings.Builder
 	for range peers {
 		select {
@@ -127,21 +144,25 @@ func (c *Coordinator) awaitStandbyCatchUp(ctx context.Context, address string, l
 		return fmt.Errorf("has an invalid address (%w)", err)
 	}
 	defer conn.Close()
+
 	lastErr := errors.New("does not answer")
 	for {
-		switch peer, err := pb.NewFleetServiceClient(conn).DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{}); {
+		peer, err := pb.NewFleetServiceClient(conn).DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{})
+		hasOtherLog := peer.GetLog() != "" && peer.GetLog() != leader.GetLog()
+		switch {
 		// Check for the code Timeout too, because gRPC may notice the deadline before ctx does.
 		case err != nil && ctx.Err() == nil && api.CodeOf(err) != api.Timeout:
 			return fmt.Errorf("does not answer (%w)", api.AsError(err))
 		case err != nil:
 			return lastErr
-		case peer.GetIsLeader() || peer.GetLog() != "" && peer.GetLog() != leader.GetLog():
+		case peer.GetIsLeader() || hasOtherLog:
 			return errors.New("uses a different store")
 		case peer.GetTerm() == leader.GetTerm() && peer.GetEntry() >= leader.GetEntry():
 			return nil
 		default:
 			lastErr = fmt.Errorf("has read the log to entry %d of %d, so its store fails or is a copy", peer.GetEntry(), leader.GetEntry())
 		}
+
 		select {
 		case <-time.After(peerPollInterval):
 		case <-ctx.Done():

@@ -13,34 +13,38 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// The owner goroutine must keep renewing the leader's health. If the health expires, the leader behaves as if its
-// store had failed: a standby takes over, and calls end with UNAVAILABLE. If the owner goroutine resumes later, it
-// serves calls again only after the log has confirmed that this coordinator still leads.
+// A watchdog detects a leader whose event loop has hung. It sends the loop a pulse every second, and the loop calls
+// resetWatchdog whenever it makes progress. After too many missed pulses, the leader behaves as if its store had
+// failed: a standby takes over, and calls end with UNAVAILABLE. If the event loop resumes later, it serves calls again
+// only after the log has confirmed that this coordinator still leads.
 
 const (
-	// watchdogPulseInterval is the interval between pulses. A pulse asks the owner goroutine to prove that it is not hung.
+	// watchdogPulseInterval is the interval between pulses. A pulse asks the event loop to prove that it is not hung.
 	watchdogPulseInterval = time.Second
-	// maxMissedPulses is how many pulses in a row the owner goroutine may miss before it counts as hung. The
+	// maxMissedPulses is how many pulses in a row the event loop may miss before it counts as hung. The
 	// watchdog counts pulses instead of measuring time, so that a suspended or starved process doesn't look hung:
 	// in such a process, the pulses are delayed too.
 	maxMissedPulses = 10
 )
 
-// leaderHealthService is the service name to use in a health check that asks whether a coordinator leads. Only the leader
-// reports this service as serving.
+// leaderHealthService is the service name to use in a health check that asks whether a coordinator leads. Only the
+// leader reports this service as serving.
 var leaderHealthService = pb.JobService_ServiceDesc.ServiceName
 
-// errEventLoopHung is the error for calls while the owner makes no progress.
+// processHealthService is the service name that stands for the whole process in a health check.
+const processHealthService = ""
+
+// errEventLoopHung is the error for calls while the event loop makes no progress.
 var errEventLoopHung = rpc.Errorf(api.Unavailable, "the coordinator has made no progress for %v; try again later, and restart it if this lasts", maxMissedPulses*watchdogPulseInterval)
 
-// watchdog is the state that the owner shares with runWatchdog.
+// watchdog is the state that the event loop shares with runWatchdog.
 type watchdog struct {
-	pulse        chan struct{} // holds a token that wakes an idle owner
-	madeProgress atomic.Bool   // the owner has made progress since the last pulse
-	hangDetected atomic.Bool   // the watchdog has declared a hang, and the owner has not noticed yet
+	pulse        chan struct{} // holds a token that wakes an idle event loop
+	madeProgress atomic.Bool   // the event loop has made progress since the last pulse
+	hangDetected atomic.Bool   // the watchdog has declared a hang, and the event loop has not noticed yet
 }
 
-// setHealth reports a service's state to health checks. The empty name stands for the process.
+// setHealth reports a service's state to health checks.
 func (c *Coordinator) setHealth(service string, isServing bool) {
 	status := healthpb.HealthCheckResponse_NOT_SERVING
 	if isServing {
@@ -49,52 +53,59 @@ func (c *Coordinator) setHealth(service string, isServing bool) {
 	c.healthServer.SetServingStatus(service, status)
 }
 
-// runWatchdog marks the leader as unhealthy if the owner goroutine hangs. It ignores hangs on a standby, because
+// runWatchdog marks the leader as unhealthy if the event loop hangs. It ignores hangs on a standby, because
 // restoring a large state may take arbitrarily long. It returns when the context ends.
 func (c *Coordinator) runWatchdog(ctx context.Context) {
 	pulses := time.NewTicker(watchdogPulseInterval)
 	defer pulses.Stop()
-	for missed := 0; ; trySignal(c.watchdog.pulse) {
+
+	missed := 0
+	for {
 		select {
 		case <-pulses.C:
 		case <-ctx.Done():
 			return
 		}
+
 		l := c.routing.Load().leader
 		missed++
-		if c.watchdog.madeProgress.Swap(false) || l == nil {
+		madeProgress := c.watchdog.madeProgress.Swap(false)
+		if madeProgress || l == nil {
 			missed = 0
 		}
+
 		if missed >= maxMissedPulses {
 			c.markLeaderHung(l)
 		}
 		if missed == maxMissedPulses { // log in a goroutine: a blocked logger may be the cause of the hang
 			c.goroutines.tryGo(func() { l.logger.Error("the leader makes no progress: calls are refused, and a standby may take over") })
 		}
+		trySignal(c.watchdog.pulse)
 	}
 }
 
 // markLeaderHung ends the calls of a hung leader. Once gossip knows a new leader, it redirects the calls there. It
-// sets the expired flag last, so that resetWatchdog undoes all of these changes even if the owner goroutine resumes
+// sets hangDetected last, so that resetWatchdog undoes all of these changes even if the event loop resumes
 // while markLeaderHung runs.
 func (c *Coordinator) markLeaderHung(l *leader) {
 	c.setHealth(leaderHealthService, false)
-	c.setHealth("", false)
+	c.setHealth(processHealthService, false)
 	redirect := *errEventLoopHung
 	redirect.Leader = findNewerLeader(slices.Values(c.config.GossipMembers()), l.logName, uint64(l.termFence.Term))
 	l.resetHealthyPeriod(&redirect)
 	c.watchdog.hangDetected.Store(true)
 }
 
-// resetWatchdog tells the watchdog that the owner goroutine is making progress. During a hang, another coordinator
+// resetWatchdog tells the watchdog that the event loop is making progress. During a hang, another coordinator
 // may have taken over. So after a hang, the leader delays its grants and refuses calls until it has written a log
 // entry.
 func (loop *eventLoop) resetWatchdog() {
 	loop.c.watchdog.madeProgress.Store(true)
-	if !loop.c.watchdog.hangDetected.Swap(false) {
+	if wasHung := loop.c.watchdog.hangDetected.Swap(false); !wasHung {
 		return
 	}
-	loop.c.setHealth("", true)
+
+	loop.c.setHealth(processHealthService, true)
 	if l := loop.leader; l != nil {
 		l.setStallError(errEventLoopHung)
 		l.dispatcher.WhenDurable(func() {

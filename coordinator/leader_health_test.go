@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// hangEventLoop blocks the owner goroutine until the returned function is called.
+// hangEventLoop blocks the event loop until the returned function is called.
 func (w *testCoordinator) hangEventLoop() (wake func()) {
 	hanging, wake := context.WithCancel(w.ctx)
 	w.c.enqueueInAnyTerm(func() { <-hanging.Done() })

@@ -11,92 +11,115 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-// ExecuteOrder carries out an order for the dispatcher.
+// An order is an action that the ledger asks the leader to perform. Most orders are addressed to a worker. They are
+// not sent one by one: each session collects them in a pending message, and flushSessions moves that message to the
+// session's outbox at the end of the event loop's round. No order waits for the network or the store.
+
+// ExecuteOrder carries out one of the ledger's orders. The dispatcher calls it once the facts that the order depends
+// on are durable.
 func (l *leader) ExecuteOrder(order ledger.Order) {
-	switch e := order.(type) {
+	switch o := order.(type) {
+	// Leases.
 	case ledger.Grant:
-		l.sendGrant(e)
+		l.sendGrant(o)
 	case ledger.AcknowledgeOutcome:
-		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
-			out.Acks = append(out.Acks, &workpb.OutcomeAck{Fence: e.Fence.Proto(), RefusalReason: e.RefusalReason})
+		if out := l.pendingMessageFor(o.Worker, o.Session); out != nil {
+			out.Acks = append(out.Acks, &workpb.OutcomeAck{Fence: o.Fence.Proto(), RefusalReason: o.RefusalReason})
 		}
-	case ledger.NotifyJobChanged:
-		l.handleJobChanged(e.Job)
-	case ledger.AcknowledgeHeartbeat:
-		l.acknowledgeHeartbeat(e)
 	case ledger.Revoke:
-		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
-			out.Revokes = append(out.Revokes, &workpb.Revoke{Fence: e.Fence.Proto(), OnlyIfQueued: e.OnlyIfQueued, Reason: e.Reason})
+		if out := l.pendingMessageFor(o.Worker, o.Session); out != nil {
+			revoke := &workpb.Revoke{Fence: o.Fence.Proto(), OnlyIfQueued: o.OnlyIfQueued, Reason: o.Reason}
+			out.Revokes = append(out.Revokes, revoke)
 		}
-	case ledger.AcceptSession:
-		l.handleAttached(e)
-	case ledger.RefuseSession:
-		l.refuseSession(e)
 	case ledger.PermitCalls:
-		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
-			out.GrantedPermits = append(out.GrantedPermits, &workpb.RatePermits{Job: uint64(e.Job), Step: e.Step, Calls: uint32(e.Calls)})
+		if out := l.pendingMessageFor(o.Worker, o.Session); out != nil {
+			permits := &workpb.RatePermits{Job: uint64(o.Job), Step: o.Step, Calls: uint32(o.Calls)}
+			out.GrantedPermits = append(out.GrantedPermits, permits)
 		}
+	case ledger.ReportLostBatch:
+		l.logger.Warn("batch lost", "job", l.jobIDs.format(o.Job), "batch", o.Batch, "attempt", o.Attempt,
+			"worker", string(o.Worker), "reason", o.Reason)
+
+	// Workers and their sessions.
+	case ledger.AcceptSession:
+		l.handleAttached(o)
+	case ledger.RefuseSession:
+		l.refuseSession(o)
+	case ledger.AcknowledgeHeartbeat:
+		l.acknowledgeHeartbeat(o)
+	case ledger.DrainWorker:
+		l.sendDrainOrder(o)
+	case ledger.NotifyWorkerChanged:
+		l.handleWorkerChanged(o.Worker)
+
+	// Jobs.
+	case ledger.NotifyJobChanged:
+		l.handleJobChanged(o.Job)
+	case ledger.AnnounceStageEnded:
+		l.handleStageEnded(o)
+	case ledger.AnnounceJobEnded:
+		l.handleJobEnded(o)
+	case ledger.AnnounceJobForgotten:
+		l.handleJobForgotten(o)
+
+	// Outputs on the workers' disks.
 	case ledger.MigrateOutputs:
 		l.logger.Warn("a worker can't exchange outputs with another worker, which moves them to the store: check --exchange-port and the firewalls of both",
-			"reporter", string(e.ReportedBy), "worker", string(e.Worker), "job", l.jobIDs.format(e.Job))
-		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
-			out.JobsToMigrate = append(out.JobsToMigrate, uint64(e.Job))
+			"reporter", string(o.ReportedBy), "worker", string(o.Worker), "job", l.jobIDs.format(o.Job))
+		if out := l.pendingMessageFor(o.Worker, o.Session); out != nil {
+			out.JobsToMigrate = append(out.JobsToMigrate, uint64(o.Job))
 		}
 	case ledger.RepairOutput:
-		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
-			out.ObjectsToRepair = append(out.ObjectsToRepair, e.Object)
+		if out := l.pendingMessageFor(o.Worker, o.Session); out != nil {
+			out.ObjectsToRepair = append(out.ObjectsToRepair, o.Object)
 		}
 	case ledger.DropShuffleCopy:
-		l.ExecuteOrder(ledger.DropLocalOutputs{Worker: e.Worker, Objects: []string{output.Name(e.Range.Proto(), e.Fence.Proto())}})
+		l.dropLocalOutputs(o.Worker, output.Name(o.Range.Proto(), o.Fence.Proto()))
 	case ledger.DropLocalOutputs:
-		if s := l.sessions[e.Worker]; s != nil {
-			out := l.pendingMessageFor(e.Worker, s.id)
-			out.LocalOutputsToDrop = append(out.LocalOutputsToDrop, e.Objects...)
-		}
-	case ledger.AnnounceStageEnded:
-		l.handleStageEnded(e)
-	case ledger.DrainWorker:
-		l.sendDrainOrder(e)
-	case ledger.NotifyWorkerChanged:
-		l.handleWorkerChanged(e.Worker)
-	case ledger.ReportLostBatch:
-		l.logger.Warn("batch lost", "job", l.jobIDs.format(e.Job), "batch", e.Batch, "attempt", e.Attempt,
-			"worker", string(e.Worker), "reason", e.Reason)
-	case ledger.AnnounceJobEnded:
-		l.handleJobEnded(e)
-	case ledger.AnnounceJobForgotten:
-		l.handleJobForgotten(e)
+		l.dropLocalOutputs(o.Worker, o.Objects...)
+
+	// Objects in the store.
 	case ledger.SpillOutputs:
-		l.housekeeper.spillOutputs(e)
+		l.housekeeper.spillOutputs(o)
 	default:
 		l.housekeeper.handleCleanupOrder(order)
 	}
 }
 
-// acknowledgeHeartbeat answers a heartbeat. If the store probe was created after the worker attached, the answer also names the
-// probe.
-func (l *leader) acknowledgeHeartbeat(e ledger.AcknowledgeHeartbeat) {
-	out := l.pendingMessageFor(e.Worker, e.Session)
+// dropLocalOutputs orders a worker to delete outputs from its disk, if the worker is attached.
+func (l *leader) dropLocalOutputs(worker model.WorkerID, objects ...string) {
+	if s := l.sessions[worker]; s != nil {
+		out := l.pendingMessageFor(worker, s.id)
+		out.LocalOutputsToDrop = append(out.LocalOutputsToDrop, objects...)
+	}
+}
+
+// acknowledgeHeartbeat answers a heartbeat. If the store probe was created after the worker attached, the answer also
+// names the probe.
+func (l *leader) acknowledgeHeartbeat(o ledger.AcknowledgeHeartbeat) {
+	out := l.pendingMessageFor(o.Worker, o.Session)
 	if out == nil {
 		return
 	}
-	out.AckedHeartbeat = e.Sequence
-	if s, probe := l.sessions[e.Worker], l.c.currentStoreProbe(); s.sentStoreProbe != probe {
+	out.AckedHeartbeat = o.Sequence
+
+	s := l.sessions[o.Worker]
+	if probe := l.c.currentStoreProbe(); s.sentStoreProbe != probe {
 		s.sentStoreProbe = probe
 		out.StoreProbe = probe
 	}
 }
 
 // sendDrainOrder orders a worker to drain.
-func (l *leader) sendDrainOrder(e ledger.DrainWorker) {
-	if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
+func (l *leader) sendDrainOrder(o ledger.DrainWorker) {
+	if out := l.pendingMessageFor(o.Worker, o.Session); out != nil {
 		out.Drain = true
-		out.DrainTimeout = durationpb.New(e.Timeout)
+		out.DrainTimeout = durationpb.New(o.Timeout)
 	}
 }
 
-// pendingMessageFor returns the message that collects a session's next orders, or nil if the session has ended. Orders for an
-// ended session can be dropped, because the worker catches up when it attaches again.
+// pendingMessageFor returns the message that collects a session's next orders, or nil if the session has ended. Orders
+// for an ended session can be dropped, because the worker catches up when it attaches again.
 func (l *leader) pendingMessageFor(worker model.WorkerID, sessionID model.SessionID) *workpb.SessionResponse {
 	s := l.sessions[worker]
 	if s == nil || s.id != sessionID {
@@ -109,7 +132,7 @@ func (l *leader) pendingMessageFor(worker model.WorkerID, sessionID model.Sessio
 	return s.pendingMessage
 }
 
-// flushSessions moves each session's next message into its outbox.
+// flushSessions moves each session's pending message into its outbox. It ends a session whose outbox is full.
 func (l *leader) flushSessions() {
 	for i, s := range l.sessionsToFlush {
 		if err := s.outbox.Put(s.pendingMessage); err != nil {

@@ -15,6 +15,9 @@ import (
 	"github.com/millrace/millrace/coordinator/election"
 )
 
+// Coordinators share their state only through the log in the store. They call each other directly just to check on a
+// peer: a standby polls the leader's health, and a starting coordinator checks that its address is not in use.
+
 const (
 	// peerFirstResponseTimeout is how long another coordinator may take to answer on a new connection. It
 	// includes the name lookup and the TLS handshake. A refused connection fails at once.
@@ -26,15 +29,20 @@ const (
 // dialPeer makes a connection to another coordinator. It ignores https_proxy, which is meant for traffic that
 // leaves the cluster.
 func dialPeer(address string, options []grpc.DialOption) (*grpc.ClientConn, error) {
-	return grpc.NewClient(address, append([]grpc.DialOption{
-		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDisableServiceConfig(), grpc.WithNoProxy(),
-		// By default, gRPC would wait for up to two minutes to reconnect after a long partition.
-		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff: backoff.Config{BaseDelay: peerPollInterval, Multiplier: 1, MaxDelay: peerPollInterval}, MinConnectTimeout: peerFirstResponseTimeout,
-		}),
+	// By default, gRPC would wait for up to two minutes to reconnect after a long partition.
+	reconnect := grpc.ConnectParams{
+		Backoff:           backoff.Config{BaseDelay: peerPollInterval, Multiplier: 1, MaxDelay: peerPollInterval},
+		MinConnectTimeout: peerFirstResponseTimeout,
+	}
+	defaults := []grpc.DialOption{
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithDisableServiceConfig(),
+		grpc.WithNoProxy(),
+		grpc.WithConnectParams(reconnect),
 		// Send keepalive pings to detect a frozen peer.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTimeout, Timeout: minPeerPingInterval}),
-	}, options...)...)
+	}
+	return grpc.NewClient(address, append(defaults, options...)...)
 }
 
 // CheckAddressFree returns an error if a coordinator answers at an address.
@@ -44,6 +52,7 @@ func CheckAddressFree(ctx context.Context, address string, options []grpc.DialOp
 		return fmt.Errorf("--advertise %s: %w", address, err)
 	}
 	defer conn.Close()
+
 	if _, err := queryLeadership(ctx, conn, peerFirstResponseTimeout); err == nil {
 		return addressTakenError(address)
 	}
@@ -79,7 +88,7 @@ func (c *Coordinator) pollLeaderHealth(ctx context.Context, address string, repo
 	defer conn.Close()
 
 	for timeout := peerFirstResponseTimeout; ; timeout = election.LeaderSilenceTimeout {
-		leads, _ := queryLeadership(ctx, conn, timeout)
+		leads, _ := queryLeadership(ctx, conn, timeout) // an error counts as a failed check
 		report(leads)
 		select {
 		case <-time.After(peerPollInterval):

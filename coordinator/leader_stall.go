@@ -13,7 +13,7 @@ import (
 // waiting: calls and streams end with UNAVAILABLE, and the clients retry. Workers keep their sessions until gossip
 // names a new leader.
 
-// healthyPeriod is a part of a term during which the store works and the owner makes progress. Its context is
+// healthyPeriod is a part of a term during which the store works and the event loop makes progress. Its context is
 // cancelled when the period or the term ends. The context's cause is the error to return to calls.
 type healthyPeriod struct {
 	ctx context.Context
@@ -22,10 +22,11 @@ type healthyPeriod struct {
 
 func newHealthyPeriod(term context.Context) *healthyPeriod {
 	ctx, end := context.WithCancelCause(term)
-	return &healthyPeriod{ctx, end}
+	return &healthyPeriod{ctx: ctx, end: end}
 }
 
-// setStallError records that the store is failing. A nil error records that it works again.
+// setStallError tells the dispatcher that the store is failing, and fails the leader's calls with cause. A nil cause
+// resumes normal service.
 func (l *leader) setStallError(cause error) {
 	if cause == nil && !l.dispatcher.IsStoreStalled {
 		return
@@ -34,17 +35,19 @@ func (l *leader) setStallError(cause error) {
 	l.resetHealthyPeriod(cause)
 }
 
-// resetHealthyPeriod ends the healthy period with an error. A nil error begins the next period. Any goroutine may
-// call it.
+// resetHealthyPeriod replaces the current healthy period. If cause is an error, running and future calls fail with it.
+// If cause is nil, a new period begins. Any goroutine may call resetHealthyPeriod.
 func (l *leader) resetHealthyPeriod(cause error) {
 	next := newHealthyPeriod(l.termCtx)
 	if cause != nil {
 		next.end(cause)
 	}
-	l.healthyPeriod.Swap(next).end(cause)
+	previous := l.healthyPeriod.Swap(next)
+	previous.end(cause)
 }
 
-// setStallError records that the store is failing. A nil error records that it works again.
+// setStallError records that the store is failing, or, if cause is nil, that it works again. If gossip knows a newer
+// leader, the error redirects clients there.
 func (loop *eventLoop) setStallError(cause error) {
 	if cause != nil {
 		redirect := *api.AsError(cause)
@@ -52,19 +55,20 @@ func (loop *eventLoop) setStallError(cause error) {
 		cause = &redirect
 	}
 	loop.stallErr = cause
+
 	if loop.leader != nil {
 		loop.leader.setStallError(cause)
 		loop.c.setHealth(leaderHealthService, cause == nil)
-	} else if loop.election.stopWatching == nil {
+	} else if !loop.election.isWatchingLeader() { // a standby that knows the leader keeps redirecting calls to it
 		loop.c.routeCalls(nil, cause)
 	}
 }
 
-// newerLeaderAddress returns the address of a newer leader that gossip knows, or "" if there is none. A leader is newer if
-// its term is higher than every term that this coordinator has seen in the log.
+// newerLeaderAddress returns the address of a newer leader that gossip knows, or "" if there is none. A leader is newer
+// if its term is higher than every term that this coordinator has seen in the log.
 func (loop *eventLoop) newerLeaderAddress() string {
-	log, _ := loop.logPosition()
-	return findNewerLeader(maps.Values(loop.gossipMembers), log, uint64(max(loop.election.latestTerm, loop.election.lastLedTerm)))
+	logName, _ := loop.logPosition()
+	return findNewerLeader(maps.Values(loop.gossipMembers), logName, uint64(loop.election.highestKnownTerm()))
 }
 
 // findNewerLeader finds the members that lead the given log in a term after the given term. It returns the address of
@@ -79,13 +83,13 @@ func findNewerLeader(members iter.Seq[gossip.Member], log gossip.LogName, term u
 	return address
 }
 
-// recheckLeadership checks whether another coordinator has taken over. It runs when gossip has news about a
+// recheckLeadership checks whether another coordinator has taken over. It runs when gossip reports a change in a
 // coordinator. An idle leader that writes no heartbeats would not otherwise notice that it is deposed or has lost
 // its store.
 func (loop *eventLoop) recheckLeadership() {
 	switch {
 	case loop.stallErr != nil:
-		loop.setStallError(loop.stallErr)
+		loop.setStallError(loop.stallErr) // refreshes the redirect in the error
 	case loop.log != nil && loop.newerLeaderAddress() != "":
 		loop.log.CheckForNewEntries()
 	}

@@ -12,7 +12,15 @@ import (
 	"github.com/millrace/millrace/internal/cluster/gossip"
 )
 
-// This file is the shell around package election, which explains when a standby takes over.
+// A standby follows the log, redirects calls to the leader, and takes over when the leader is lost. Package election
+// decides when that is the case, and this file supplies its inputs and acts on its verdicts. A coordinator that does
+// not lead is in one of two states:
+//
+//   - It is watching: the log names another leader, whose health it polls (startWatchingLeader).
+//   - It is a candidate: it has asked the log for the next term, and calls wait for the outcome (becomeCandidate).
+//
+// A standby becomes a candidate if the leader is silent or isolated, has left the cluster, or was an earlier process at
+// the standby's own address.
 
 // electionState is what a coordinator knows about the leadership.
 type electionState struct {
@@ -27,7 +35,11 @@ type electionState struct {
 	highestCampaignTerm consensus.Term // the highest term that this process has tried to take over
 }
 
-// handleTermStarted handles the news that a coordinator leads a term. It returns an error if another live coordinator uses this
+func (s *electionState) isWatchingLeader() bool { return s.stopWatching != nil }
+
+func (s *electionState) highestKnownTerm() consensus.Term { return max(s.latestTerm, s.lastLedTerm) }
+
+// handleTermStarted handles a log entry that begins a term. It returns an error if another live coordinator uses this
 // coordinator's address. Each of the two would mistake the other for its own dead predecessor, and depose it.
 func (loop *eventLoop) handleTermStarted(n consensus.LeaderChanged) error {
 	s := &loop.election
@@ -35,6 +47,7 @@ func (loop *eventLoop) handleTermStarted(n consensus.LeaderChanged) error {
 	s.leaderAddress = n.Leader
 	s.termSeenAt = time.Now()
 	s.failureDetector = election.FailureDetector{}
+
 	switch {
 	// This process was deposed and is rereading old log entries. Wait for the later term, which follows in the
 	// log.
@@ -47,6 +60,7 @@ func (loop *eventLoop) handleTermStarted(n consensus.LeaderChanged) error {
 			s.peerChange = election.PeerDiscovered
 		}
 		loop.startWatchingLeader()
+	// The term was begun at this address, but not by this process, which has been running since before then.
 	case s.lastLedTerm > 0 && n.Term > s.highestCampaignTerm:
 		return addressTakenError(n.Leader)
 	// The leader was an earlier process at this same address. That process must be dead, so take over.
@@ -70,7 +84,7 @@ func (loop *eventLoop) becomeCandidate() {
 }
 
 func (loop *eventLoop) stopWatchingLeader() {
-	if loop.election.stopWatching != nil {
+	if loop.election.isWatchingLeader() {
 		loop.election.stopWatching()
 		loop.election.stopWatching = nil
 	}
@@ -79,17 +93,19 @@ func (loop *eventLoop) stopWatchingLeader() {
 // startWatchingLeader redirects calls to the leader, and starts a goroutine that watches the leader's health.
 func (loop *eventLoop) startWatchingLeader() {
 	loop.stopWatchingLeader()
-	loop.c.routeCalls(nil, &api.Error{
-		Code: api.NotLeader, Leader: loop.election.leaderAddress, Message: "this coordinator stands by; the one at " + loop.election.leaderAddress + " leads: ask that one",
-	})
-	ctx, cancel := context.WithCancel(context.Background())
-	loop.handover.previousLeaderAddress = loop.election.leaderAddress
-	loop.election.stopWatching = cancel
-
 	address := loop.election.leaderAddress
+	loop.c.routeCalls(nil, &api.Error{
+		Code:    api.NotLeader,
+		Leader:  address,
+		Message: "this coordinator stands by; the one at " + address + " leads: ask that one",
+	})
+	loop.handover.previousLeaderAddress = address
+
+	ctx, cancel := context.WithCancel(context.Background())
+	loop.election.stopWatching = cancel
 	report := func(passed bool) {
 		loop.c.enqueueInAnyTerm(func() {
-			if ctx.Err() == nil {
+			if ctx.Err() == nil { // ignore a late result about an earlier leader
 				loop.election.failureDetector.RecordHealthCheck(time.Since(loop.election.termSeenAt), passed)
 				loop.campaignIfLeaderLost()
 			}
@@ -107,20 +123,23 @@ func (loop *eventLoop) recordWorkerAttachAttempt() {
 func (loop *eventLoop) campaignIfLeaderLost() {
 	s := &loop.election
 	verdict := s.failureDetector.JudgeLeader(time.Since(s.termSeenAt), loop.log.LeaderSilence(), loop.replica.State.LeaderLiveness)
-	if s.stopWatching == nil || verdict == election.LeaderHealthy {
+	if !s.isWatchingLeader() || verdict == election.LeaderHealthy {
 		return
 	}
+
 	loop.logger.Info("the leader is lost: this coordinator tries to take over", "leader", s.leaderAddress, "term", uint64(s.latestTerm), "reason", string(verdict))
 	loop.becomeCandidate()
 	loop.log.ChallengeLeader()
 }
 
-// recordLiveness brings the leader's heartbeats, and what the log says about the leader, up to date.
+// recordLiveness logs the facts by which standbys judge this leader, if they have changed. It also turns the log's
+// heartbeats on or off, because they are needed only while there is a standby.
 func (loop *eventLoop) recordLiveness() {
 	l := loop.leader
 	if l == nil || loop.log == nil {
 		return
 	}
+
 	l.advanceClock()
 	logged := l.ledger.State().LeaderLiveness
 	next := election.NextLiveness(logged, loop.election.peerChange, l.ledger.HasHeartbeatingWorker(l.now))
@@ -136,8 +155,9 @@ func (loop *eventLoop) handleCoordinatorGossip(m gossip.Member) {
 	if m.Incarnation < loop.gossipMembers[m.Name].Incarnation {
 		return
 	}
+
 	s := &loop.election
-	hasLeaderLeft := m.State == gossip.Left && s.stopWatching != nil && slices.Contains(m.GRPCAddresses, s.leaderAddress)
+	hasLeaderLeft := m.State == gossip.Left && s.isWatchingLeader() && slices.Contains(m.GRPCAddresses, s.leaderAddress)
 	hasStandbyLeft := m.State == gossip.Left && loop.leader != nil
 
 	switch {

@@ -16,53 +16,60 @@ func (s *fleetService) DescribeCoordinator(ctx context.Context, r *pb.DescribeCo
 	if err := s.c.config.Bans.Check(caller); err != nil {
 		return nil, err
 	}
+
 	if r.GetLeader() {
 		return s.c.confirmedLeaderStatus(ctx)
 	}
+
+	// A hung event loop would never run the call, so respond without it.
 	if l := s.c.routing.Load().leader; l != nil && s.c.watchdog.hangDetected.Load() {
-		c := &s.c.config
 		return &pb.DescribeCoordinatorResponse{
 			IsLeader: true,
 			Term:     uint64(l.termFence.Term),
 			Reason:   errEventLoopHung.Message,
-			Version:  c.Version,
-			Address:  c.Address,
+			Version:  s.c.config.Version,
+			Address:  s.c.config.Address,
 		}, nil
 	}
-	state, err := callInAnyTerm(ctx, s.c, (*eventLoop).coordinatorStatus)
-	return state, toClientError(err)
+
+	status, err := callInAnyTerm(ctx, s.c, (*eventLoop).coordinatorStatus)
+	return status, toClientError(err)
 }
 
 // confirmedLeaderStatus returns this coordinator's state once the log has confirmed that it leads, and an error
 // otherwise. The confirmation is needed because an idle leader may be deposed without knowing it.
 func (c *Coordinator) confirmedLeaderStatus(ctx context.Context) (*pb.DescribeCoordinatorResponse, error) {
-	return callLoopAsLeader(ctx, c, func(*leader) (*pb.DescribeCoordinatorResponse, error) { return c.loop.coordinatorStatus(), nil })
+	return callLoopAsLeader(ctx, c, func(*leader) (*pb.DescribeCoordinatorResponse, error) {
+		return c.loop.coordinatorStatus(), nil
+	})
 }
 
 // coordinatorStatus returns this coordinator's state: whether it leads, and if not, why it doesn't take over.
 func (loop *eventLoop) coordinatorStatus() *pb.DescribeCoordinatorResponse {
 	s := &loop.election
-	state := &pb.DescribeCoordinatorResponse{
+	status := &pb.DescribeCoordinatorResponse{
 		IsLeader: loop.leader != nil,
-		Term:     uint64(max(s.latestTerm, s.lastLedTerm)),
+		Term:     uint64(s.highestKnownTerm()),
 		Version:  loop.c.config.Version,
 		Address:  loop.c.config.Address,
 	}
 	if log, entry := loop.logPosition(); entry > 0 {
-		state.Log = log.String()
-		state.Entry = uint64(entry)
+		status.Log = log.String()
+		status.Entry = uint64(entry)
 	}
+
 	switch {
 	case loop.stallErr != nil:
-		state.Reason = api.AsError(loop.stallErr).Message
+		status.Reason = api.AsError(loop.stallErr).Message
 	case loop.leader != nil:
-	case s.stopWatching == nil:
-		state.Reason = "it is reading the log, and takes over unless another coordinator leads"
+		// A healthy leader has nothing to explain.
+	case !s.isWatchingLeader():
+		status.Reason = "it is reading the log, and takes over unless another coordinator leads"
 	default:
-		state.Reason = fmt.Sprintf("%s leads; this standby takes over if the leader is silent for %v", s.leaderAddress, election.LeaderSilenceTimeout)
+		status.Reason = fmt.Sprintf("%s leads; this standby takes over if the leader is silent for %v", s.leaderAddress, election.LeaderSilenceTimeout)
 		if !loop.replica.State.LeaderLiveness.HasStandby {
-			state.Reason += ". The leader has not noticed this standby: connect them with --join"
+			status.Reason += ". The leader has not noticed this standby: connect them with --join"
 		}
 	}
-	return state
+	return status
 }

@@ -1,7 +1,6 @@
 package coordinator
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -12,10 +11,19 @@ import (
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
+
+// A session is a worker's gRPC stream to the leader. It goes through these steps:
+//
+//  1. The worker sends an Attach message, which lists its resources and the leases that it still holds.
+//  2. serveSession validates that message, and queues it for the event loop, where the ledger accepts or refuses it.
+//  3. Two goroutines serve the stream. receiveRequests converts the worker's messages to events for the ledger, and
+//     sendResponses sends the orders that the event loop has put in the session's outbox.
+//  4. When either goroutine returns, or the leader's term ends, the session is detached.
+//
+// The event loop never uses the stream itself, so a slow worker can't block it.
 
 // workerService implements the workers' sessions.
 type workerService struct {
@@ -32,10 +40,12 @@ func (s *workerService) Session(stream grpc.BidiStreamingServer[workpb.SessionRe
 		}
 		return err
 	}
-	return l.serveUntilFirstReturns(stream.Context(), l.termCtx, func(ctx context.Context) error { return l.serveSession(ctx, stream) })
+
+	serve := func(ctx context.Context) error { return l.serveSession(ctx, stream) }
+	return l.serveUntilFirstReturns(stream.Context(), l.termCtx, serve)
 }
 
-// session is one worker's session. The last group of fields belongs to the owner.
+// session is one worker's session. Only the event loop may use the last group of fields.
 type session struct {
 	worker       model.WorkerID
 	id           model.SessionID
@@ -48,7 +58,7 @@ type session struct {
 
 	pendingMessage *workpb.SessionResponse // collects orders until the next flush
 	knownJobs      sentJobDataByID
-	isDraining     bool   // the worker is draining
+	isDraining     bool
 	sentStoreProbe string // the name of the store probe that was last sent to the worker
 }
 
@@ -65,32 +75,38 @@ func (l *leader) serveSession(ctx context.Context, stream sessionStream) error {
 	if err != nil {
 		return err
 	}
-	a := first.GetAttach()
-	// Check the log first, because the other refusals would make another cluster's worker exit.
-	if err := cmp.Or(l.checkRequiredLog(a), checkAttach(a, l.c.config.Version), identity.RequireName(ctx, a.GetWorker())); err != nil {
+	attach := first.GetAttach()
+	if err := l.admitWorker(ctx, attach); err != nil {
 		return err
 	}
-	if err := l.c.config.checkStoreAccess(a); err != nil {
-		l.logger.Warn("session refused", "worker", a.GetWorker(), "reason", err)
-		return err
-	}
+
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	s := &session{
-		worker:       model.WorkerID(a.GetWorker()),
-		id:           model.SessionID(a.GetSession()),
+		worker:       model.WorkerID(attach.GetWorker()),
+		id:           model.SessionID(attach.GetSession()),
 		endWithError: cancel,
-		leaseSigner:  l.c.signerForCaller(ctx, a.GetWorker()),
-		outbox:       newOutbox(l.c.config.MaxQueuedOrders), knownJobs: make(sentJobDataByID), attachInfo: newAttachInfo(ctx, a),
+		outbox:       newOutbox(l.c.config.MaxQueuedOrders),
+		attachInfo:   newAttachInfo(ctx, attach),
+		leaseSigner:  l.c.signerForCaller(ctx, attach.GetWorker()),
+		knownJobs:    make(sentJobDataByID),
 	}
+
+	// Remove unsigned leases from the message before it becomes an event, so that the ledger never adopts them.
 	l.dropUnsignedLeases(s, first)
-	e := wire.BuildAttachedEvent(a)
-	jobs := a.GetJobs()
-	e.CertificateName = s.leaseSigner.certificateName
-	if err := l.enqueue(ctx, func() { l.attachSession(s, e); l.reconcileWorkerJobs(s, jobs) }); err != nil {
+	attached := wire.BuildAttachedEvent(attach)
+	attached.CertificateName = s.leaseSigner.certificateName
+	jobs := attach.GetJobs()
+	err = l.enqueue(ctx, func() {
+		l.attachSession(s, attached)
+		l.reconcileWorkerJobs(s, jobs)
+	})
+	if err != nil {
 		return err
 	}
 	defer l.enqueueUncancellable(func() { l.detachSession(s) })
+
+	// Besides the Attach, the first message may contain anything that a later one can.
 	if err := l.handleRequest(ctx, s, first); err != nil {
 		return err
 	}
@@ -112,6 +128,7 @@ func (l *leader) receiveRequests(ctx context.Context, s *session, stream session
 		if request.GetAttach() != nil {
 			return rpc.Errorf(api.Invalid, "worker %s attached twice in one session; only the first message may", s.worker)
 		}
+
 		l.dropUnsignedLeases(s, request)
 		if err := l.handleRequest(ctx, s, request); err != nil {
 			return err
@@ -119,19 +136,21 @@ func (l *leader) receiveRequests(ctx context.Context, s *session, stream session
 	}
 }
 
-// handleRequest converts a message to events in the session's goroutine, and queues them for the
-// owner.
+// handleRequest converts a message to events, and queues them for the event loop. The conversion runs in the session's
+// goroutine, to save the event loop's time.
 func (l *leader) handleRequest(ctx context.Context, s *session, request *workpb.SessionRequest) error {
 	events := wire.EventsFromSessionRequest(s.worker, s.id, request)
 	if len(events) == 0 && len(request.GetLogFlushedJobs()) == 0 {
 		return nil
 	}
+
 	return l.enqueue(ctx, func() {
 		if l.sessions[s.worker] != s {
 			// Ignore a replaced session. The pointers are compared, because a newer session may have the same
 			// worker name and number.
 			return
 		}
+
 		s.isDraining = s.isDraining || request.GetIsDraining()
 		l.recordFullDisk(s.worker, request.GetOutcomes())
 		for _, o := range request.GetOutcomes() {
@@ -153,7 +172,7 @@ func (l *leader) sendResponses(ctx context.Context, s *session, stream sessionSt
 		if err != nil {
 			return err
 		}
-		// Shorten the message only for remote workers. An in-process worker runs in this process.
+		// Only messages that cross the network have a size limit.
 		if !l.c.config.InProcessWorker {
 			l.offloadLargeFields(ctx, message)
 		}

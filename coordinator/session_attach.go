@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -41,7 +42,12 @@ type attachInfo struct {
 }
 
 func newAttachInfo(ctx context.Context, a *workpb.Attach) attachInfo {
-	info := attachInfo{incarnation: a.GetIncarnation(), version: a.GetVersion(), dataRoots: a.GetDataRoots(), remoteAddress: "an unknown address"}
+	info := attachInfo{
+		incarnation:   a.GetIncarnation(),
+		version:       a.GetVersion(),
+		dataRoots:     a.GetDataRoots(),
+		remoteAddress: "an unknown address",
+	}
 	if p, ok := peer.FromContext(ctx); ok {
 		info.remoteAddress = p.Addr.String()
 		info.hostName = a.GetHost()
@@ -50,7 +56,27 @@ func newAttachInfo(ctx context.Context, a *workpb.Attach) attachInfo {
 	return info
 }
 
-// checkAttach validates a worker's Attach message.
+// admitWorker returns an error if a worker may not begin a session with the given Attach message, which may be nil.
+// The ledger can still refuse a worker that passes these checks, for example because its name is taken.
+func (l *leader) admitWorker(ctx context.Context, a *workpb.Attach) error {
+	// Check the log first, because the other refusals would make another cluster's worker exit.
+	if err := l.checkRequiredLog(a); err != nil {
+		return err
+	}
+	if err := checkAttach(a, l.c.config.Version); err != nil {
+		return err
+	}
+	if err := identity.RequireName(ctx, a.GetWorker()); err != nil {
+		return err
+	}
+	if err := l.c.config.checkStoreAccess(a); err != nil {
+		l.logger.Warn("session refused", "worker", a.GetWorker(), "reason", err)
+		return err
+	}
+	return nil
+}
+
+// checkAttach validates a worker's Attach message. version is the coordinator's version, which errors quote.
 func checkAttach(a *workpb.Attach, version string) error {
 	switch {
 	case a == nil:
@@ -60,6 +86,7 @@ func checkAttach(a *workpb.Attach, version string) error {
 	case strings.ContainsFunc(a.GetWorker(), isInvalidNameRune):
 		return rpc.Errorf(api.Invalid, "the worker's name %q contains a slash, a space or an unprintable character; choose another --name", a.GetWorker())
 	}
+
 	if err := checkProtocolVersion(a, protocol.Version, version); err != nil {
 		return err
 	}
@@ -71,8 +98,8 @@ func checkAttach(a *workpb.Attach, version string) error {
 	return nil
 }
 
-// checkRequiredLog refuses a worker that belongs to another cluster. The refusal is temporary, so that the worker keeps its
-// leases and continues to look for its own coordinator.
+// checkRequiredLog refuses a worker that belongs to another cluster. The refusal is temporary, so that the worker keeps
+// its leases and continues to look for its own coordinator.
 func (l *leader) checkRequiredLog(a *workpb.Attach) error {
 	if required := a.GetRequiredLogName(); len(required) > 0 && !bytes.Equal(required, l.logName[:]) {
 		return rpc.Errorf(api.Unavailable, "the coordinator at %s uses a different store than this worker's cluster; "+
@@ -91,16 +118,19 @@ func (c Config) checkStoreAccess(a *workpb.Attach) error {
 	return nil
 }
 
-// isInvalidNameRune reports whether r is forbidden in a worker's name. Names are used in file names, addresses and logs.
+// isInvalidNameRune reports whether r is forbidden in a worker's name. Names are used in file names, addresses and
+// logs.
 func isInvalidNameRune(r rune) bool { return r == '/' || unicode.IsSpace(r) || !unicode.IsPrint(r) }
 
 // checkProtocolVersion returns an error unless the worker uses the coordinator's protocol version, or the previous
 // version if that is still readable.
 func checkProtocolVersion(a *workpb.Attach, own uint32, version string) error {
 	theirs := a.GetProtocolVersion()
-	if theirs == own || theirs == own-1 && theirs >= protocol.OldestVersion {
+	isSupportedPrevious := theirs == own-1 && theirs >= protocol.OldestVersion
+	if theirs == own || isSupportedPrevious {
 		return nil
 	}
+
 	behind := "worker"
 	ahead := "coordinator"
 	if theirs > own {
@@ -130,7 +160,11 @@ func checkAttachLimits(a *workpb.Attach) error {
 	case len(a.GetJobs()) > maxJobsReported:
 		return fmt.Errorf("it caches data of %d jobs; at most %d are allowed", len(a.GetJobs()), maxJobsReported)
 	}
-	return cmp.Or(checkListLimits("processors", a.GetProcessors(), maxProcessors, maxProcessorNameBytes), checkListLimits("data roots", a.GetDataRoots(), maxDataRoots, maxDataRootBytes))
+
+	if err := checkListLimits("processors", a.GetProcessors(), maxProcessors, maxProcessorNameBytes); err != nil {
+		return err
+	}
+	return checkListLimits("data roots", a.GetDataRoots(), maxDataRoots, maxDataRootBytes)
 }
 
 func checkLabels(a *workpb.Attach) error {

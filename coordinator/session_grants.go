@@ -12,47 +12,59 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// sendGrant sends a lease to a worker. It omits the job context and the inputs if the worker already has them; see
-// sentJobData.
-func (l *leader) sendGrant(e ledger.Grant) {
-	lease := e.Lease
+// A grant is the message that gives a worker a lease. The grants of a job have much in common: a context, which
+// describes the job and the stage, and often the same inputs. To keep grants small, the leader records what each
+// session has sent, and omits whatever the worker already has.
+
+// sendGrant adds a signed lease to the worker's pending message.
+func (l *leader) sendGrant(grant ledger.Grant) {
+	lease := grant.Lease
 	l.notifyPartner(lease)
-	out := l.pendingMessageFor(e.Worker, e.Session)
-	sj := l.ledger.State().Job(model.JobID(lease.Range.Job))
+	out := l.pendingMessageFor(grant.Worker, grant.Session)
 	if out == nil {
 		return
 	}
-	s := l.sessions[e.Worker]
-	j := l.getOrCreateJobEntry(sj.ID)
-	shared := j.cachedStageContext(int(lease.Range.Stage), sj, l.ledger.State().Job(model.JobID(sj.Settings.ReplacedJob)))
-	sent := l.trackJobInSession(s, sj.ID)
-	hasContext := sent.hasContext(shared.Digest)
+
+	s := l.sessions[grant.Worker]
+	job := l.ledger.State().Job(model.JobID(lease.Range.Job))
+	entry := l.getOrCreateJobEntry(job.ID)
+	replacedJob := l.ledger.State().Job(model.JobID(job.Settings.ReplacedJob))
+	stageContext := entry.cachedStageContext(int(lease.Range.Stage), job, replacedJob)
+
+	// Send the stage's context, unless the worker already has it.
+	sent := l.trackJobInSession(s, job.ID)
+	hasContext := sent.hasContext(stageContext.Digest)
 	if !hasContext {
-		// The pending message announces the end of this job, which has been retried since. Flush that message, so
-		// that it arrives before the new grant.
-		if slices.Contains(out.EndedJobs, uint64(sj.ID)) {
+		// If the pending message announces the end of this job, the job has been retried since. Flush that message,
+		// so that it arrives before the new grant.
+		if slices.Contains(out.EndedJobs, uint64(job.ID)) {
 			l.flushSessions()
-			out = l.pendingMessageFor(e.Worker, e.Session)
+			out = l.pendingMessageFor(grant.Worker, grant.Session)
 		}
-		out.JobContexts = append(out.JobContexts, shared)
+		out.JobContexts = append(out.JobContexts, stageContext)
 	}
-	sent.contextDigestsByStage[lease.Range.Stage] = shared.Digest
-	lease.ContextDigest = shared.Digest
-	inputs := newSharedInputsKey(lease, sj)
-	lease.ReusesInputs = hasContext && inputs == sent.lastSharedInputs && inputs != sharedInputsKey{}
+	sent.contextDigestsByStage[lease.Range.Stage] = stageContext.Digest
+	lease.ContextDigest = stageContext.Digest
+
+	// Omit the inputs if they are the same as in the job's previous grant.
+	inputs := newSharedInputsKey(lease, job)
+	hasSameInputs := inputs != sharedInputsKey{} && inputs == sent.lastSharedInputs
 	sent.lastSharedInputs = inputs
+	lease.ReusesInputs = hasContext && hasSameInputs
 	if lease.ReusesInputs {
 		lease.Inputs = nil
 		lease.TableOutputs = nil
 	}
+
 	out.Grants = append(out.Grants, s.leaseSigner.sign(lease))
 	if l.logger.Enabled(context.Background(), slog.LevelDebug) {
-		l.logger.Debug("lease granted", "job", j.name, "batch", lease.Batch, "attempt", lease.Attempt,
-			"stage", lease.Range.Stage, "worker", string(e.Worker), "lease", lease.Fence.LeaseNumber)
+		l.logger.Debug("lease granted", "job", entry.name, "batch", lease.Batch, "attempt", lease.Attempt,
+			"stage", lease.Range.Stage, "worker", string(grant.Worker), "lease", lease.Fence.LeaseNumber)
 	}
 }
 
-// notifyPartner tells a lease's partner to accept copies for the job, unless it has been told in this session.
+// notifyPartner orders a lease's partner, which keeps the second copy of its output, to accept copies for the job. It
+// does so only once for each job and session.
 func (l *leader) notifyPartner(lease *workpb.Lease) {
 	s := l.sessions[model.WorkerID(lease.Partner.GetWorker())]
 	if s == nil {
@@ -72,14 +84,14 @@ func (l *leader) notifyPartner(lease *workpb.Lease) {
 	out.PartnerJobs = append(out.PartnerJobs, job)
 }
 
-// sentJobDataByID lists the jobs for which a worker holds data. It maps each job to the data that this session has sent.
+// sentJobDataByID maps each job for which a worker holds data to the data that this session has sent.
 type sentJobDataByID map[model.JobID]*sentJobData
 
 // sentJobData identifies the data of a job that a worker keeps, so that later grants can omit it.
 //
-// The worker keeps the same record (knownJob in worker/agent), and the two never differ. Both start empty in each
+// The worker keeps the same record (jobState in worker/agent), and the two never differ. Both start empty in each
 // session, change only with a grant, and are dropped when the job ends. The worker sees every grant of its session in
-// order, also one that it refuses. A message that can't be sent ends the session.
+// order, even one that it refuses. A message that can't be sent ends the session.
 type sentJobData struct {
 	contextDigestsByStage map[uint32]string // for each stage, the digest of its latest grant's context
 	lastSharedInputs      sharedInputsKey   // the inputs of the job's latest grant
@@ -98,13 +110,15 @@ type sharedInputsKey struct {
 	stage         uint32
 }
 
-func newSharedInputsKey(lease *workpb.Lease, sj *state.Job) sharedInputsKey {
+func newSharedInputsKey(lease *workpb.Lease, job *state.Job) sharedInputsKey {
 	if lease.Kind != model.KindProcess {
 		return sharedInputsKey{}
 	}
-	reads := model.StageReads(sj.Plan, int(lease.Range.Stage))
-	if len(reads) == 0 || slices.ContainsFunc(reads, func(r *workpb.StageRead) bool { return r.Mode == workpb.ReadMode_READ_MODE_FORWARD }) {
+	// A forward read gives each batch its own part of the upstream stage's outputs.
+	isForward := func(r *workpb.StageRead) bool { return r.Mode == workpb.ReadMode_READ_MODE_FORWARD }
+	reads := model.StageReads(job.Plan, int(lease.Range.Stage))
+	if len(reads) == 0 || slices.ContainsFunc(reads, isForward) {
 		return sharedInputsKey{}
 	}
-	return sharedInputsKey{sj.RequiredFacts, lease.Range.Stage}
+	return sharedInputsKey{requiredFacts: job.RequiredFacts, stage: lease.Range.Stage}
 }

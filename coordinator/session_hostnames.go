@@ -15,7 +15,8 @@ type hostMachines struct {
 	warningLimit  connlimit.LogLimit
 }
 
-// peerMachineAddress returns the IP address of a peer, or one fixed text for all addresses of the coordinator's own machine.
+// peerMachineAddress returns the IP address of a peer, or one fixed text for all addresses of the coordinator's own
+// machine.
 func peerMachineAddress(p *peer.Peer) string {
 	remote, _ := p.Addr.(*net.TCPAddr)
 	local, _ := p.LocalAddr.(*net.TCPAddr)
@@ -25,8 +26,8 @@ func peerMachineAddress(p *peer.Peer) string {
 	return remote.IP.String()
 }
 
-// addSession records a session. If it is the first from its machine, add returns another machine with the same host name,
-// if there is one.
+// addSession records a session. If it is the first from its machine, addSession returns another machine with the same
+// host name, if there is one.
 func (h *hostMachines) addSession(s *session) (otherMachine string) {
 	host, machine := s.attachInfo.hostName, s.attachInfo.machineAddress
 	if h.sessionCounts == nil {
@@ -35,9 +36,10 @@ func (h *hostMachines) addSession(s *session) (otherMachine string) {
 	if h.sessionCounts[host] == nil {
 		h.sessionCounts[host] = map[string]int{}
 	}
+
 	machines := h.sessionCounts[host]
 	if machines[machine] == 0 && host != "" {
-		for otherMachine = range machines {
+		for otherMachine = range machines { // any one of them is enough for the warning
 			break
 		}
 	}
@@ -47,13 +49,14 @@ func (h *hostMachines) addSession(s *session) (otherMachine string) {
 
 // removeSession forgets a session that was added.
 func (h *hostMachines) removeSession(s *session) {
-	machines := h.sessionCounts[s.attachInfo.hostName]
-	machines[s.attachInfo.machineAddress]--
-	if machines[s.attachInfo.machineAddress] == 0 {
-		delete(machines, s.attachInfo.machineAddress)
+	host, machine := s.attachInfo.hostName, s.attachInfo.machineAddress
+	machines := h.sessionCounts[host]
+	machines[machine]--
+	if machines[machine] == 0 {
+		delete(machines, machine)
 	}
 	if len(machines) == 0 {
-		delete(h.sessionCounts, s.attachInfo.hostName)
+		delete(h.sessionCounts, host)
 	}
 }
 

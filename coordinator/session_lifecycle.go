@@ -14,17 +14,24 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// attachSession begins a session.
+// This file contains the event loop's side of a session's beginning and end. attachSession submits a new session to
+// the ledger, which responds within the same step with one of two orders: AcceptSession (see handleAttached) or
+// RefuseSession (see refuseSession). Both handlers find the new session in l.attachingSession. When the stream ends,
+// detachSession reports the loss to the ledger.
+
+// attachSession asks the ledger to accept a new session.
 func (l *leader) attachSession(s *session, e ledger.WorkerAttached) {
-	if v, known := l.ledger.WorkerView(s.worker, l.now); known && v.IsRestartedAs(e.Hello) {
-		l.workerCrashCount += int64(e.LastCrash.Count - v.LastCrash.Count)
+	if view, known := l.ledger.WorkerView(s.worker, l.now); known && view.IsRestartedAs(e.Hello) {
+		l.workerCrashCount += int64(e.LastCrash.Count - view.LastCrash.Count)
 		l.logger.Warn("worker crashed, and was restarted", "worker", string(s.worker), "reason", e.LastCrash.Reason, "crashes", e.LastCrash.Count)
 	}
+
 	e.RemoteAddress = s.attachInfo.remoteAddress
 	l.attachingSession = s
 	l.applyEvent(e)
 	l.attachingSession = nil
-	if l.sessions[s.worker] == s {
+
+	if accepted := l.sessions[s.worker] == s; accepted {
 		l.logger.Info("worker attached", "worker", string(s.worker), "session", uint64(s.id),
 			"slots", e.Slots, "leases", len(e.Leases), "version", s.attachInfo.version, "peer", s.attachInfo.remoteAddress)
 		l.recordHostName(s)
@@ -34,14 +41,15 @@ func (l *leader) attachSession(s *session, e ledger.WorkerAttached) {
 // handleAttached makes the arriving session the worker's current session, and ends the worker's previous session.
 func (l *leader) handleAttached(e ledger.AcceptSession) {
 	s := l.attachingSession
-	if before := l.sessions[e.Worker]; before != nil {
-		l.hostMachines.removeSession(before)
-		before.endWithError(rpc.Errorf(api.Stale, "worker %s has begun a newer session, %d", e.Worker, e.Session))
+	if previous := l.sessions[e.Worker]; previous != nil {
+		l.hostMachines.removeSession(previous)
+		previous.endWithError(rpc.Errorf(api.Stale, "worker %s has begun a newer session, %d", e.Worker, e.Session))
 	}
 	l.sessions[e.Worker] = s
 	info := l.workerInfos.getOrCreate(e.Worker)
 	info.stopPortProbe()
 	info.attachInfo = s.attachInfo
+
 	s.sentStoreProbe = l.c.currentStoreProbe()
 	response := &workpb.Attached{
 		Version:           l.c.config.Version,
@@ -50,7 +58,9 @@ func (l *leader) handleAttached(e ledger.AcceptSession) {
 		Term:              uint64(e.Term),
 		LeaseDuration:     durationpb.New(e.LeaseDuration),
 		HeartbeatInterval: durationpb.New(e.HeartbeatInterval),
-		StoreAddress:      l.c.config.StoreURL, StoreProbe: s.sentStoreProbe, IsStorePrivate: l.c.config.PrivateStore,
+		StoreAddress:      l.c.config.StoreURL,
+		StoreProbe:        s.sentStoreProbe,
+		IsStorePrivate:    l.c.config.PrivateStore,
 	}
 	for _, f := range e.LeasesToKeep {
 		response.LeasesToKeep = append(response.LeasesToKeep, f.Proto())
@@ -58,6 +68,7 @@ func (l *leader) handleAttached(e ledger.AcceptSession) {
 	for _, f := range e.LeasesToDrop {
 		response.LeasesToDrop = append(response.LeasesToDrop, f.Proto())
 	}
+
 	out := l.pendingMessageFor(e.Worker, e.Session)
 	out.Attached = response
 	out.Bans = l.buildBansMessage()
@@ -69,6 +80,7 @@ func (l *leader) refuseSession(e ledger.RefuseSession) {
 	if _, ok := l.refusalLogLimit.Allow(fmt.Sprint(e.Worker, " ", e.Kind), l.clockAdvancedAt); ok {
 		l.logger.Warn("session refused", "worker", string(e.Worker), "session", uint64(e.Session), "reason", e.Reason, "peer", s.attachInfo.remoteAddress)
 	}
+
 	switch e.Kind {
 	case workers.RefusedNameInUse:
 		s.endWithError(rpc.Errorf(api.Conflict, "the name %s is taken by a worker at %s, and this one is at %s; give one of them another name, or stop one",
@@ -82,39 +94,43 @@ func (l *leader) refuseSession(e ledger.RefuseSession) {
 	}
 }
 
-// reconcileWorkerJobs tells a reconnected worker which of its jobs ended while it was disconnected. Unknown jobs count as ended.
+// reconcileWorkerJobs tells a reconnected worker which of its jobs ended while it was disconnected. Unknown jobs count
+// as ended.
 func (l *leader) reconcileWorkerJobs(s *session, jobs []uint64) {
 	if l.sessions[s.worker] != s {
 		return // the ledger has refused the session
 	}
+
 	for _, number := range jobs {
 		id := model.JobID(number)
-		sj := l.ledger.State().Job(id)
-		if sj == nil || sj.Phase.HasEnded() && !keepsUncommittedFiles(sj) {
-			// Add a temporary entry, because release ignores unknown jobs. It removes the entry again.
+		job := l.ledger.State().Job(id)
+		if job == nil || job.Phase.HasEnded() && !keepsUncommittedFiles(job) {
+			// notifySessionOfJobEnd ignores jobs that the session doesn't list, so add an entry for it to remove.
 			s.knownJobs[id] = &sentJobData{}
 		} else {
 			l.trackJobInSession(s, id)
 		}
-		if sj == nil || sj.Phase.HasEnded() {
+		if job == nil || job.Phase.HasEnded() {
 			l.notifySessionOfJobEnd(s, id)
 		}
 	}
 }
 
-// detachSession ends a session. If the worker was draining and has no leases, it has left permanently. Otherwise the leader
-// probes the worker's address to learn whether its process is still alive.
+// detachSession ends a session. If the worker was draining and has no leases, it has left permanently. Otherwise the
+// leader probes the worker's address to learn whether its process is still alive.
 func (l *leader) detachSession(s *session) {
 	if l.sessions[s.worker] != s {
 		return // the session was refused, or a newer session has replaced it
 	}
 	delete(l.sessions, s.worker)
 	l.hostMachines.removeSession(s)
-	v, _ := l.ledger.WorkerView(s.worker, l.now)
-	hasLeft := s.isDraining && v.RunningLeases+v.QueuedLeases == 0
+
+	view, _ := l.ledger.WorkerView(s.worker, l.now)
+	hasLeft := s.isDraining && view.RunningLeases+view.QueuedLeases == 0
 	l.logger.Info("worker detached", "worker", string(s.worker), "session", uint64(s.id), "left", hasLeft)
 	l.applyEvent(ledger.SessionLost{Worker: s.worker, Session: s.id})
-	// The worker has left permanently, so report its port as closed without probing it.
+
+	// If the worker has left permanently, report its port as closed without probing it.
 	if hasLeft {
 		l.applyEvent(ledger.WorkerPortClosed{Worker: s.worker, Session: s.id})
 	} else {

@@ -29,63 +29,64 @@ type outbox struct {
 	wakeUp chan struct{} // holds a token when Take should check the queue again
 }
 
-// newOutbox returns an empty outbox. Put fails if the queue already holds more than the given number of items. The
+// newOutbox returns an empty outbox. Put fails if the queue already holds more than maxItems items. The
 // new message doesn't count toward that limit, because a single ledger step can produce a larger message.
-func newOutbox(limit int) *outbox {
-	return &outbox{maxItems: limit, wakeUp: make(chan struct{}, 1)}
+func newOutbox(maxItems int) *outbox {
+	return &outbox{maxItems: maxItems, wakeUp: make(chan struct{}, 1)}
 }
 
 // Put adds a message. The outbox owns it afterwards.
-func (b *outbox) Put(m *workpb.SessionResponse) error {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	select {
-	case b.wakeUp <- struct{}{}:
-	default:
-	}
+func (o *outbox) Put(m *workpb.SessionResponse) error {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	trySignal(o.wakeUp) // even if the outbox overflows, so that Take reports the error
+
 	queued := 0
-	for _, waiting := range b.queue {
+	for _, waiting := range o.queue {
 		queued += countItems(waiting)
 	}
-	b.hasOverflowed = b.hasOverflowed || queued > b.maxItems
-	if b.hasOverflowed {
+	o.hasOverflowed = o.hasOverflowed || queued > o.maxItems
+	if o.hasOverflowed {
 		return errSlowWorker
 	}
-	if n := len(b.queue); n > 0 && !reopensEndedJob(b.queue[n-1], m) {
-		mergeMessages(b.queue[n-1], m)
+
+	if n := len(o.queue); n > 0 && !reopensEndedJob(o.queue[n-1], m) {
+		mergeMessages(o.queue[n-1], m)
 	} else {
-		b.queue = append(b.queue, m)
+		o.queue = append(o.queue, m)
 	}
 	return nil
 }
 
 // Take waits for the next message.
-func (b *outbox) Take(ctx context.Context) (*workpb.SessionResponse, error) {
+func (o *outbox) Take(ctx context.Context) (*workpb.SessionResponse, error) {
 	for {
-		m, err := b.tryTake()
+		m, err := o.tryTake()
 		if m != nil || err != nil {
 			return m, err
 		}
 		select {
-		case <-b.wakeUp:
+		case <-o.wakeUp:
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}
 	}
 }
 
-func (b *outbox) tryTake() (*workpb.SessionResponse, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.hasOverflowed {
+// tryTake removes the next message, of about targetWorkerMessageBytes at most. It returns nil if the outbox is empty.
+func (o *outbox) tryTake() (*workpb.SessionResponse, error) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.hasOverflowed {
 		return nil, errSlowWorker
 	}
-	if len(b.queue) == 0 {
+	if len(o.queue) == 0 {
 		return nil, nil
 	}
-	m := takeMessagePrefix(b.queue[0], targetWorkerMessageBytes)
-	if countItems(b.queue[0]) == 0 {
-		b.queue = slices.Delete(b.queue, 0, 1)
+
+	m := takeMessagePrefix(o.queue[0], targetWorkerMessageBytes)
+	if countItems(o.queue[0]) == 0 {
+		o.queue = slices.Delete(o.queue, 0, 1)
 	}
 	return m, nil
 }

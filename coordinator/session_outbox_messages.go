@@ -9,6 +9,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A message to a worker consists of items, such as grants and acknowledgements. While a worker is slow, its outbox
+// merges the waiting messages into one, and later splits that into messages of a moderate size. A new field of
+// SessionResponse must be added to countItems, mergeMessages and takeMessagePrefix.
+
 // countItems returns the number of items in a message.
 func countItems(m *workpb.SessionResponse) int {
 	n := len(m.JobContexts) + len(m.Grants) + len(m.Acks) + len(m.Revokes) +
@@ -18,7 +22,9 @@ func countItems(m *workpb.SessionResponse) int {
 	if len(m.LocalOutputsToDrop)+len(m.ObjectsToRepair) > 0 {
 		n++
 	}
-	if m.Attached != nil || m.Bans != nil || m.AckedHeartbeat != 0 || m.Drain || m.Warning+m.StoreProbe != "" {
+	// So do all the fields that are not lists, because merging replaces their values.
+	hasText := m.Warning != "" || m.StoreProbe != ""
+	if m.Attached != nil || m.Bans != nil || m.AckedHeartbeat != 0 || m.Drain || hasText {
 		n++
 	}
 	return n
@@ -35,17 +41,14 @@ func reopensEndedJob(m, later *workpb.SessionResponse) bool {
 
 // mergeMessages appends a later message to m.
 func mergeMessages(m, later *workpb.SessionResponse) {
-	if later.Attached != nil {
-		m.Attached = later.Attached
-	}
+	m.Attached = cmp.Or(later.Attached, m.Attached)
 	m.AckedHeartbeat = max(m.AckedHeartbeat, later.AckedHeartbeat)
 	m.Drain = m.Drain || later.Drain
 	m.Warning = cmp.Or(later.Warning, m.Warning)
 	m.StoreProbe = cmp.Or(later.StoreProbe, m.StoreProbe)
 	m.Bans = cmp.Or(later.Bans, m.Bans)
-	if later.DrainTimeout != nil {
-		m.DrainTimeout = later.DrainTimeout
-	}
+	m.DrainTimeout = cmp.Or(later.DrainTimeout, m.DrainTimeout)
+
 	m.JobContexts = append(m.JobContexts, later.JobContexts...)
 	m.Grants = append(m.Grants, later.Grants...)
 	m.Acks = append(m.Acks, later.Acks...)
@@ -65,29 +68,37 @@ const (
 	itemOverheadBytes   = 64
 	estimatedLeaseBytes = 160
 	estimatedSplitBytes = 96
+	maxJobIDBytes       = 10 // the longest varint
 )
 
-// takeMessagePrefix removes items from the front of m, and returns them as a new message. The argument room is the
+// takeMessagePrefix removes items from the front of m, and returns them as a new message. budgetBytes is the
 // approximate size of that message in bytes. Contexts are taken before their grants, grants before their
 // revocations, and ended jobs last.
 func takeMessagePrefix(m *workpb.SessionResponse, budgetBytes int) (first *workpb.SessionResponse) {
-	first = &workpb.SessionResponse{Attached: m.Attached, AckedHeartbeat: m.AckedHeartbeat, Drain: m.Drain, DrainTimeout: m.DrainTimeout}
+	// These fields are small, and always move to the first message.
+	first = &workpb.SessionResponse{
+		Attached:       m.Attached,
+		AckedHeartbeat: m.AckedHeartbeat,
+		Drain:          m.Drain,
+		DrainTimeout:   m.DrainTimeout,
+		Warning:        m.Warning,
+		StoreProbe:     m.StoreProbe,
+		Bans:           m.Bans,
+		GrantedPermits: m.GrantedPermits,
+		EndedStages:    m.EndedStages,
+		JobsToMigrate:  m.JobsToMigrate,
+	}
 	m.Attached = nil
 	m.AckedHeartbeat = 0
 	m.Drain = false
 	m.DrainTimeout = nil
-	first.Warning = m.Warning
 	m.Warning = ""
-	first.StoreProbe = m.StoreProbe
 	m.StoreProbe = ""
-	first.Bans = m.Bans
 	m.Bans = nil
-	first.GrantedPermits = m.GrantedPermits
 	m.GrantedPermits = nil
-	first.EndedStages = m.EndedStages
 	m.EndedStages = nil
-	first.JobsToMigrate = m.JobsToMigrate
 	m.JobsToMigrate = nil
+
 	first.Acks, m.Acks = takeWithinBudget(&budgetBytes, m.Acks, ackSize)
 	// Take the stopped jobs before the grants, because a job's stop must arrive before the grants of its retry.
 	first.StoppedJobs, m.StoppedJobs = takeWithinBudget(&budgetBytes, m.StoppedJobs, jobIDSize)
@@ -101,7 +112,7 @@ func takeMessagePrefix(m *workpb.SessionResponse, budgetBytes int) (first *workp
 	return first
 }
 
-// takeWithinBudget takes items from the front of a list until the byte budget *room is used up. If a list doesn't fit
+// takeWithinBudget takes items from the front of a list until *budgetBytes is used up. If a list doesn't fit
 // completely, later calls with the same budget take nothing.
 func takeWithinBudget[T any](budgetBytes *int, list []T, size func(T) int) (first, rest []T) {
 	for i := range list {
@@ -131,6 +142,6 @@ func leaseSize(l *workpb.Lease) int {
 
 func revokeSize(r *workpb.Revoke) int { return itemOverheadBytes + len(r.Reason) }
 
-func jobIDSize(uint64) int { return 10 }
+func jobIDSize(uint64) int { return maxJobIDBytes }
 
 func objectNameSize(object string) int { return len(object) }

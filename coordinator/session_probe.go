@@ -17,32 +17,36 @@ import (
 const (
 	// portProbeTimeout is the timeout of one connection attempt.
 	portProbeTimeout = time.Second
-	// initialPortProbeBackoff is the pause before the second connection attempt. Each later pause is twice as long. One attempt
-	// is not enough, because a dying process closes its sockets one by one.
+	// initialPortProbeBackoff is the pause before the second connection attempt. Each later pause is twice as long. One
+	// attempt is not enough, because a dying process closes its sockets one by one.
 	initialPortProbeBackoff = 50 * time.Millisecond
 	// maxConcurrentPortProbes is how many workers are probed at one time.
 	maxConcurrentPortProbes = 64
 )
 
-// startPortProbe checks whether a disconnected worker refuses connections. It stops after one lease time,
+// startPortProbe checks whether a disconnected worker refuses connections. It stops after Config.LeaseDuration,
 // because the worker's leases have expired by then.
 func (l *leader) startPortProbe(s *session) {
+	// Gossip must know the address of the same process that held the session.
 	member := l.gossipMembers[string(s.worker)]
 	if member.GossipAddress == "" || member.Incarnation != s.attachInfo.incarnation {
 		return
 	}
+
 	info := l.workerInfos.getOrCreate(s.worker)
 	info.stopPortProbe()
 	ctx, cancel := context.WithTimeout(l.termCtx, l.c.config.LeaseDuration)
 	info.cancelPortProbe = cancel
+
 	l.c.goroutines.tryGo(func() {
 		defer cancel()
-		if l.c.dialUntilRefused(ctx, member.GossipAddress) {
-			l.enqueueUncancellable(func() {
-				l.logger.Warn("worker refuses connections", "worker", string(s.worker), "session", uint64(s.id), "address", member.GossipAddress)
-				l.applyEvent(ledger.WorkerPortClosed{Worker: s.worker, Session: s.id})
-			})
+		if refused := l.c.dialUntilRefused(ctx, member.GossipAddress); !refused {
+			return
 		}
+		l.enqueueUncancellable(func() {
+			l.logger.Warn("worker refuses connections", "worker", string(s.worker), "session", uint64(s.id), "address", member.GossipAddress)
+			l.applyEvent(ledger.WorkerPortClosed{Worker: s.worker, Session: s.id})
+		})
 	})
 }
 
@@ -60,6 +64,7 @@ func (c *Coordinator) dialUntilRefused(ctx context.Context, address string) bool
 		if refused {
 			return true
 		}
+
 		select {
 		case <-time.After(pause):
 		case <-ctx.Done():

@@ -14,16 +14,17 @@ import (
 )
 
 const (
-	// relayPairMemoryBytes is the memory needed for a pair of relay calls: an executor's call and the matching call from the
-	// stream's driver.
+	// relayPairMemoryBytes is the memory needed for a pair of relay calls: an executor's call and the matching call
+	// from the stream's driver.
 	relayPairMemoryBytes = 2 * (streamWindowBytes + relay.MemoryBytesPerCall)
 	// relayLeaseCheckInterval is how often an executor's lease is checked. So an executor may still receive records for
 	// this long after its lease has ended.
 	relayLeaseCheckInterval = 5 * time.Second
 )
 
-// relayService connects the drivers of streams with their executors. The relayed data doesn't pass through the
-// owner goroutine.
+// relayService connects the driver of a stream, which reads its input, with the executors that process the records.
+// Each side makes a Relay call, whose first message proves that the caller holds a lease of the stream. The relayed
+// records don't pass through the event loop.
 type relayService struct {
 	workpb.UnimplementedRelayServiceServer
 	c *Coordinator
@@ -37,7 +38,9 @@ func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 	if err != nil {
 		return err
 	}
-	defer context.AfterFunc(l.termCtx, func() { end(context.Cause(l.termCtx)) })()
+	stopWatchingTerm := context.AfterFunc(l.termCtx, func() { end(context.Cause(l.termCtx)) })
+	defer stopWatchingTerm()
+
 	first, err := stream.Recv()
 	if err != nil {
 		return err
@@ -49,6 +52,7 @@ func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 	if err := l.authorizeRelay(ctx, lease); err != nil {
 		return err
 	}
+
 	// Reserve the memory for both the executor's and the driver's call when the executor calls. Otherwise waiting
 	// executors could use up the memory that their driver needs.
 	if lease.GetKind() == pb.LeaseKind_LEASE_KIND_EXECUTE {
@@ -59,6 +63,7 @@ func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 		defer s.c.transitMemory.Release(payer, relayPairMemoryBytes)
 		s.c.goroutines.tryGo(func() { end(l.awaitLeaseEnd(ctx, lease)) })
 	}
+
 	return toClientError(l.relayPairs.Serve(ctx, lease, stream))
 }
 

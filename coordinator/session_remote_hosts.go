@@ -11,10 +11,10 @@ import (
 )
 
 // RemoteHostService is like WorkerService, but serves the remote hosts that help the local worker named by
-// Config.PlanningWorkerName. Hosts may not send a plan, because the local worker would then carry out that plan. The function
-// check is called first for each request, and may refuse it.
+// Config.PlanningWorkerName. Hosts may not send a plan, because the local worker would then carry out that plan. The
+// function check is called first for each request, and may refuse it.
 func (c *Coordinator) RemoteHostService(check func(context.Context, *workpb.SessionRequest) error) workpb.WorkerServiceServer {
-	return &remoteHostService{c.WorkerService(), check}
+	return &remoteHostService{WorkerServiceServer: c.WorkerService(), checkRequest: check}
 }
 
 // AuthorizeHost authorizes a host's call to StoreService, by the same rules as a worker's call in a secured cluster.
@@ -32,6 +32,7 @@ func (c *Coordinator) AuthorizeHost(ctx context.Context, op remote.Op, object st
 	return l.authorizeByLease(ctx, lease, op, object)
 }
 
+// remoteHostService serves sessions like workerService, but filters each host's requests through a remoteHostStream.
 type remoteHostService struct {
 	workpb.WorkerServiceServer
 	checkRequest func(context.Context, *workpb.SessionRequest) error
@@ -39,9 +40,14 @@ type remoteHostService struct {
 
 // Session serves a host's session.
 func (h *remoteHostService) Session(stream workpb.WorkerService_SessionServer) error {
-	return h.WorkerServiceServer.Session(remoteHostStream{stream, &requestReassembler{sessionStream: stream}, h})
+	return h.WorkerServiceServer.Session(remoteHostStream{
+		WorkerService_SessionServer: stream,
+		reassembler:                 &requestReassembler{sessionStream: stream},
+		service:                     h,
+	})
 }
 
+// remoteHostStream is a host's stream. It reassembles chunked requests itself, so that it can check their content.
 type remoteHostStream struct {
 	workpb.WorkerService_SessionServer
 	reassembler *requestReassembler
@@ -54,8 +60,10 @@ func (s remoteHostStream) Recv() (*workpb.SessionRequest, error) {
 	if err != nil {
 		return nil, err
 	}
-	// Drop any piece that is nested in the reassembled request, because its content would escape the checks.
+
+	// Drop any chunk that is nested in the reassembled request, because its content would escape the checks.
 	request.Chunk = nil
+
 	hasPlan := func(o *workpb.Outcome) bool { return o.GetPlan() != nil }
 	if slices.ContainsFunc(request.GetOutcomes(), hasPlan) || slices.ContainsFunc(request.GetAttach().GetOutcomes(), hasPlan) {
 		return nil, rpc.Errorf(api.Forbidden, "a host may not plan")

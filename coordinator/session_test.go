@@ -286,7 +286,7 @@ type repeatingStream struct {
 func (r repeatingStream) Recv() (*workpb.SessionRequest, error) { return r.request, nil }
 
 // On a slow link, sending a large outcome takes longer than a lease lasts, and all heartbeats wait behind the
-// outcome. The arriving pieces must renew the worker's leases.
+// outcome. The arriving chunks must renew the worker's leases.
 func TestChunkedRequest_RenewsLeasesWhileArriving(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		w.submitReadOnce("")

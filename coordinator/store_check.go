@@ -23,29 +23,43 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
-// maxConcurrentObjectChecks is how many objects Check reads at a time.
-const maxConcurrentObjectChecks = 16
+// This file checks the integrity of a store, which a coordinator may be using meanwhile. The check has three steps, and
+// each adds a finding to the report for every problem that it detects:
+//
+//  1. replayLog verifies the log, and rebuilds the ledger's state from it.
+//  2. reportMissingObjects compares the objects that the jobs need with those in the store.
+//  3. reportDamagedObjects reads the objects, and verifies their checksums.
+
+const (
+	// maxConcurrentObjectChecks is how many objects CheckStore reads at a time.
+	maxConcurrentObjectChecks = 16
+	// maxStoreCheckAttempts is how often CheckStore looks for missing objects before it believes its findings.
+	maxStoreCheckAttempts = 3
+)
 
 // CheckStore verifies the log, its snapshots, and the checksums of all other objects. It also verifies that the jobs'
 // objects exist and have the expected sizes. It changes nothing. An error means that the store could not be read.
 func CheckStore(ctx context.Context, s store.Store) (report log.CheckReport, err error) {
 	var logged *state.State
 	// If there are findings, try again: a running coordinator may have deleted objects during the check.
-	for range 3 {
-		if report, logged, err = replayLog(ctx, s); err == nil {
-			err = reportMissingObjects(ctx, s, logged.Jobs, &report)
+	for range maxStoreCheckAttempts {
+		report, logged, err = replayLog(ctx, s)
+		if err != nil {
+			return report, err
 		}
-		if err != nil || len(report.Findings) == 0 {
+		if err := reportMissingObjects(ctx, s, logged.Jobs, &report); err != nil {
+			return report, err
+		}
+		if len(report.Findings) == 0 {
 			break
 		}
 	}
-	if err == nil {
-		err = reportDamagedObjects(ctx, s, logged.Jobs, &report)
-	}
+
+	err = reportDamagedObjects(ctx, s, logged.Jobs, &report)
 	return report, err
 }
 
-// CheckLog is like Check, but verifies only the log and its snapshots.
+// CheckLog is like CheckStore, but verifies only the log and its snapshots.
 func CheckLog(ctx context.Context, s store.Store) (log.CheckReport, error) {
 	report, _, err := replayLog(ctx, s)
 	return report, err
@@ -65,6 +79,7 @@ func replayLog(ctx context.Context, s store.Store) (log.CheckReport, *state.Stat
 			}
 		}
 	})
+
 	switch {
 	case err != nil:
 		return report, nil, err
@@ -90,6 +105,7 @@ func reportMissingObjects(ctx context.Context, s store.Store, jobs []*state.Job,
 		}
 		sizes[object.Name] = object.Size
 	}
+
 	for _, job := range jobs {
 		uploads, err := neededUploadObjects(ctx, s, job)
 		// Ignore a damaged spec here, because reportDamagedObjects reports it.
@@ -97,13 +113,13 @@ func reportMissingObjects(ctx context.Context, s store.Store, jobs []*state.Job,
 			return fmt.Errorf("read the spec of job %d: %w", job.ID, err)
 		}
 		for _, o := range slices.AppendSeq(uploads, job.NeededObjects()) {
-			finding := log.Finding{Object: o.Object, Problem: "it is gone, and a job needs it"}
-			size, found := sizes[o.Object]
-			if found {
-				finding.Problem = fmt.Sprintf("it has %d bytes, and was written with %d", size, o.ObjectBytes)
-			}
-			if !found || size != o.ObjectBytes {
-				report.Findings = append(report.Findings, finding)
+			size, exists := sizes[o.Object]
+			switch {
+			case !exists:
+				report.Findings = append(report.Findings, log.Finding{Object: o.Object, Problem: "it is gone, and a job needs it"})
+			case size != o.ObjectBytes:
+				problem := fmt.Sprintf("it has %d bytes, and was written with %d", size, o.ObjectBytes)
+				report.Findings = append(report.Findings, log.Finding{Object: o.Object, Problem: problem})
 			}
 		}
 	}
@@ -113,30 +129,33 @@ func reportMissingObjects(ctx context.Context, s store.Store, jobs []*state.Job,
 // reportDamagedObjects reads the store probes and the jobs' objects, and adds a finding to the report for each damaged
 // object.
 func reportDamagedObjects(ctx context.Context, s store.Store, jobs []*state.Job, report *log.CheckReport) error {
-	lists := map[string]*workpb.FileList{}
-	reported := map[string]bool{}
+	fileLists := map[string]*workpb.FileList{}
 	for _, job := range jobs {
 		if list := job.Plan.GetFileList(); list != nil {
-			lists[list.Object] = list
+			fileLists[list.Object] = list
 		}
 	}
+	reported := map[string]bool{}
 	for _, f := range report.Findings {
 		reported[f.Object] = true
 	}
-	var mu sync.Mutex
+
+	var mu sync.Mutex // guards found
 	var found []log.Finding
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(maxConcurrentObjectChecks)
 	for _, prefix := range []string{output.Root, storeProbePrefix} {
 		for object, err := range s.List(ctx, prefix, "") {
 			if err != nil {
-				return cmp.Or(group.Wait(), fmt.Errorf("list the store: %w", err))
+				// A failed check cancels the listing, so its error is the one to report.
+				checkErr := group.Wait()
+				return cmp.Or(checkErr, fmt.Errorf("list the store: %w", err))
 			}
 			if reported[object.Name] {
 				continue
 			}
 			group.Go(func() error {
-				problem, err := diagnoseObject(ctx, s, object, lists[object.Name])
+				problem, err := diagnoseObject(ctx, s, object, fileLists[object.Name])
 				if problem != "" {
 					mu.Lock()
 					defer mu.Unlock()
@@ -147,6 +166,7 @@ func reportDamagedObjects(ctx context.Context, s store.Store, jobs []*state.Job,
 		}
 	}
 	err := group.Wait()
+
 	slices.SortFunc(found, func(a, b log.Finding) int { return strings.Compare(a.Object, b.Object) })
 	report.Findings = append(report.Findings, found...)
 	return err
@@ -157,8 +177,10 @@ func diagnoseObject(ctx context.Context, s store.Store, object store.Object, lis
 	err := verifyObject(ctx, s, object, list)
 	damage, damaged := errors.AsType[*store.Damage](err)
 	if damaged {
+		// An object that is deleted while it is being read can look damaged, so check that it still exists.
 		_, err = store.ReadAll(ctx, s, object.Name, 0, 1)
 	}
+
 	switch {
 	case errors.Is(err, store.ErrMissing):
 		return "", nil
@@ -197,7 +219,8 @@ func neededUploadObjects(ctx context.Context, s store.Store, job *state.Job) (ob
 	if !job.NeedsUploads() {
 		return nil, nil
 	}
-	listed, err := overflow.NewReader(s).Context(ctx, &workpb.JobContext{Uploads: wire.DecodeUploads(job.EncodedUploads), Overflow: job.SpecOverflow()})
+	definition := &workpb.JobContext{Uploads: wire.DecodeUploads(job.EncodedUploads), Overflow: job.SpecOverflow()}
+	listed, err := overflow.NewReader(s).Context(ctx, definition)
 	for _, i := range usedUploadIndexes(listed.GetUploads()) {
 		objects = append(objects, &workpb.Output{
 			Object:      output.UploadName(uint64(job.ID), i),

@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// wantFindings fails the test unless Check names exactly these objects.
+// wantFindings fails the test unless CheckStore names exactly these objects.
 func (w *testCoordinator) wantFindings(when string, objects ...string) {
 	w.Helper()
 	synctest.Wait()

@@ -18,7 +18,7 @@ import (
 //	  of the last stage           a worker, or spill      when the job is forgotten; with --keep 0, once read
 //	  that a worker holds         that worker, if asked   with its stage's other outputs
 //	  of a stream                 a worker, or spill      when the next checkpoint is durable
-//	jobs/N/stage-1000/… letters   a worker, or spill      when they are dropped, or the job is forgotten
+//	jobs/N/stage-1000/…           a worker, or spill      when they are dropped, or the job is forgotten
 //	jobs/N/upload/…               UploadFile              when the job ends and keeps nothing, or is forgotten
 //	jobs/N/overflow-…             writeOverflow           when the job is forgotten
 //	jobs/N/stage-S/overflow-…     writeOverflow           with the stage's folder, or when the job is forgotten
@@ -26,19 +26,20 @@ import (
 //	jobs/N/log/…                  a worker                when the job is forgotten
 //	bookmarks/ID/…                a worker, ConfirmResult by a later commit, or RemoveBookmark
 //	log/…                         the leader's log        by log's sweep, two snapshots later
-//	probe/…                       createStoreProbe             by createStoreProbe, at the next start
+//	probe/…                       createStoreProbe        by createStoreProbe, at the next start
 //
-// A job that can be retried keeps its outputs until it is forgotten (state.Job.Keeps).
+// Stage 1000 holds a job's dead letters. A spill moves small outputs from the ledger to the store. A job that can be
+// retried keeps its outputs until it is forgotten, which means removed from the ledger.
 //
-// The function remove below is the one place that deletes an object that the ledger knows, and
-// so every result. The ledger issues the deletion as a deferred order, so the fact behind it is durable.
-// A new leader repeats the deletions of ended jobs that its predecessor may have missed (sweep).
+// Every object that the ledger knows, including every result, is deleted through enqueueDeletion. The ledger issues
+// the deletion as a deferred order, so the fact behind it is durable. A new leader repeats the deletions of ended jobs
+// that its predecessor may have missed (sweepMissedDeletions).
 //
 // A creator may delete an object that the ledger never accepted: a worker deletes a rejected
 // output, and UploadFile replaces an upload with the wrong content.
 
-// maxQueuedDeletions limits the queue of deletions. Deletions that don't fit, or that keep failing, are left to the next
-// leader's sweep.
+// maxQueuedDeletions limits the queue of deletions. Deletions that don't fit, or that keep failing, are left to the
+// next leader's sweep.
 const maxQueuedDeletions = 100_000
 
 // deletion names objects to delete.
@@ -75,7 +76,7 @@ func (h *housekeeper) handleCleanupOrder(order ledger.Order) {
 	}
 }
 
-// enqueueDeletion deletes objects in the background. It is called by the owner.
+// enqueueDeletion deletes objects in the background. It runs in the event loop.
 func (h *housekeeper) enqueueDeletion(d deletion) {
 	h.mu.Lock()
 	full := len(h.deletionQueue.pendingOps)+h.deletionQueue.opsInBackoff >= maxQueuedDeletions
@@ -83,14 +84,15 @@ func (h *housekeeper) enqueueDeletion(d deletion) {
 	if full {
 		return
 	}
+
 	h.addPendingDeletions(d.job, 1)
 	h.enqueueOp(&h.deletionQueue, storeOp{
 		run: func(ctx context.Context) error {
-			err := d.deleteObjects(ctx, h.store)
-			if err == nil {
-				h.addPendingDeletions(d.job, -1)
+			if err := d.deleteObjects(ctx, h.store); err != nil {
+				return err
 			}
-			return err
+			h.addPendingDeletions(d.job, -1)
+			return nil
 		},
 		onAbandon: func(err error) {
 			h.l.logger.Error("objects can't be deleted, and stay in the store until the next leader tries again; check the store's permissions", "error", err)
@@ -100,27 +102,31 @@ func (h *housekeeper) enqueueDeletion(d deletion) {
 }
 
 // deleteObjects deletes as many of the objects as it can, and returns the first error.
-func (d deletion) deleteObjects(ctx context.Context, s store.Store) (err error) {
+func (d deletion) deleteObjects(ctx context.Context, s store.Store) (firstErr error) {
 	for _, object := range d.objects {
-		err = cmp.Or(err, s.Delete(ctx, object))
+		err := s.Delete(ctx, object)
+		firstErr = cmp.Or(firstErr, err)
 	}
 	if d.prefix != "" {
-		err = cmp.Or(err, store.DeleteAll(ctx, s, d.prefix))
+		err := store.DeleteAll(ctx, s, d.prefix)
+		firstErr = cmp.Or(firstErr, err)
 	}
-	return err
+	return firstErr
 }
 
+// addPendingDeletions adjusts the count of a job's unfinished deletions, and wakes its waiters when none remain.
 func (h *housekeeper) addPendingDeletions(id model.JobID, delta int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	j := h.cleanupsByJob[id]
-	if j == nil {
-		j = &jobCleanup{done: make(chan struct{})}
-		h.cleanupsByJob[id] = j
+	cleanup := h.cleanupsByJob[id]
+	if cleanup == nil {
+		cleanup = &jobCleanup{done: make(chan struct{})}
+		h.cleanupsByJob[id] = cleanup
 	}
-	j.pendingDeletions += delta
-	if j.pendingDeletions == 0 {
-		close(j.done)
+
+	cleanup.pendingDeletions += delta
+	if cleanup.pendingDeletions == 0 {
+		close(cleanup.done)
 		delete(h.cleanupsByJob, id)
 	}
 }
@@ -129,14 +135,14 @@ func (h *housekeeper) addPendingDeletions(id model.JobID, delta int) {
 func (h *housekeeper) deletionsDone(id model.JobID) <-chan struct{} {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if j := h.cleanupsByJob[id]; j != nil {
-		return j.done
+	if cleanup := h.cleanupsByJob[id]; cleanup != nil {
+		return cleanup.done
 	}
 	return nil
 }
 
-// sweepMissedDeletions repeats the deletions that an earlier leader may have missed. It calls review for every job that has
-// objects in the store.
+// sweepMissedDeletions repeats the deletions that an earlier leader may have missed. It calls repeatJobDeletions for
+// every job that has objects in the store.
 func (h *housekeeper) sweepMissedDeletions() {
 	h.enqueueOp(&h.deletionQueue, storeOp{run: func(ctx context.Context) error {
 		for after := output.Root; ; {
@@ -152,8 +158,8 @@ func (h *housekeeper) sweepMissedDeletions() {
 	}})
 }
 
-// nextJobInStore finds the first object that sorts after the given name, and returns the number of the job that owns it.
-// It returns 0 if there is no such object.
+// nextJobInStore finds the first object that sorts after the given name, and returns the number of the job that owns
+// it. It returns 0 if there is no such object.
 func (h *housekeeper) nextJobInStore(ctx context.Context, name string) (uint64, error) {
 	for object, err := range h.store.List(ctx, output.Root, name) {
 		if err != nil {
@@ -166,16 +172,20 @@ func (h *housekeeper) nextJobInStore(ctx context.Context, name string) (uint64, 
 	return 0, nil
 }
 
-// repeatJobDeletions repeats the deletions for a job that has ended or is forgotten. It is called by the owner.
+// repeatJobDeletions repeats the deletions for a job that has ended or is forgotten. It runs in the event loop.
 func (h *housekeeper) repeatJobDeletions(id model.JobID) {
 	s := h.l.ledger.State()
 	j := s.Job(id)
-	if j == nil && id <= s.LastJobID {
-		h.handleCleanupOrder(ledger.AnnounceJobForgotten{Job: id})
-	}
-	if j == nil || !j.Phase.HasEnded() {
+	if j == nil {
+		if wasForgotten := id <= s.LastJobID; wasForgotten {
+			h.handleCleanupOrder(ledger.AnnounceJobForgotten{Job: id})
+		}
 		return
 	}
+	if !j.Phase.HasEnded() {
+		return
+	}
+
 	keepsResult, keepsDeadLetters := j.NeedsResultOrDeadLetters()
 	if keepsDeadLetters && !keepsResult {
 		for i := range j.Stages {

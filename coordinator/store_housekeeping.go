@@ -15,15 +15,18 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
+// The event loop must never wait for the store, so it passes writes and deletions to the housekeeper, which runs them
+// in the background. The housekeeper has two queues: one for spills, which move small outputs from the ledger to the
+// store, and one for deletions. Goroutines are started for a queue on demand, and end when it is empty or the term
+// ends.
+
 const (
-	// maxConcurrentStoreOps is how many store operations from one queue (a lane) run at a time.
+	// maxConcurrentStoreOps is how many store operations from one queue run at a time.
 	maxConcurrentStoreOps = 8
-	// firstStoreProbeTimeout is the timeout of the first attempt to create the store probe, which blocks startup.
-	// storeProbeRetryTimeout is the timeout of later attempts.
-	firstStoreProbeTimeout, storeProbeRetryTimeout = 5 * time.Second, time.Minute
 	// minStoreBackoff is the pause before an operation is retried. It doubles up to maxStoreBackoff.
-	minStoreBackoff, maxStoreBackoff = 100 * time.Millisecond, 30 * time.Second
-	// abandonStoreOpAfter is how long to retry an operation that has an abandon function.
+	minStoreBackoff = 100 * time.Millisecond
+	maxStoreBackoff = 30 * time.Second
+	// abandonStoreOpAfter is how long to retry an operation that has an onAbandon function.
 	abandonStoreOpAfter = 10 * time.Minute
 )
 
@@ -32,12 +35,12 @@ const (
 type housekeeper struct {
 	l            *leader
 	store        store.Store
-	spillCount   int // the number of spill operations so far; used only by the owner
+	spillCount   int // the number of spill operations so far; used only by the event loop
 	warningLimit connlimit.LogLimit
 
 	mu         sync.Mutex
 	spillQueue storeOpQueue
-	// Deletions have their own lane. Otherwise, on a full store, failing spill operations would block the deletions
+	// Deletions have their own queue. Otherwise, on a full store, failing spill operations would block the deletions
 	// that free space.
 	deletionQueue storeOpQueue
 	cleanupsByJob map[model.JobID]*jobCleanup
@@ -53,7 +56,7 @@ type storeOpQueue struct {
 // storeOp is an operation that is retried until it succeeds or the term ends.
 type storeOp struct {
 	run func(context.Context) error
-	// If abandon is set, the operation is given up after failing for abandonStoreOpAfter. The function is then called
+	// If onAbandon is set, the operation is given up after failing for abandonStoreOpAfter. The function is then called
 	// with the last error.
 	onAbandon func(error)
 
@@ -65,16 +68,21 @@ func newHousekeeper(l *leader) *housekeeper {
 	return &housekeeper{l: l, store: l.c.config.Store, cleanupsByJob: map[model.JobID]*jobCleanup{}}
 }
 
+// enqueueOp appends an operation to a queue, and starts another goroutine for the queue unless it has enough.
 func (h *housekeeper) enqueueOp(queue *storeOpQueue, op storeOp) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	queue.pendingOps = append(queue.pendingOps, op)
-	if queue.goroutineCount < maxConcurrentStoreOps && h.l.c.goroutines.tryGo(func() { h.drainQueue(queue) }) {
+
+	if queue.goroutineCount >= maxConcurrentStoreOps {
+		return
+	}
+	if started := h.l.c.goroutines.tryGo(func() { h.drainQueue(queue) }); started {
 		queue.goroutineCount++
 	}
 }
 
-// drainQueue runs the operations of a lane until it is empty.
+// drainQueue runs the operations of a queue until it is empty.
 func (h *housekeeper) drainQueue(queue *storeOpQueue) {
 	for {
 		h.mu.Lock()
@@ -87,6 +95,7 @@ func (h *housekeeper) drainQueue(queue *storeOpQueue) {
 		queue.pendingOps[0] = storeOp{}
 		queue.pendingOps = queue.pendingOps[1:]
 		h.mu.Unlock()
+
 		if err := op.run(h.l.termCtx); err != nil && h.l.termCtx.Err() == nil {
 			h.retryOrAbandon(queue, op, err)
 		}
@@ -102,10 +111,12 @@ func (h *housekeeper) retryOrAbandon(queue *storeOpQueue, op storeOp, err error)
 		op.onAbandon(err)
 		return
 	}
+
 	op.backoff = min(max(2*op.backoff, minStoreBackoff), maxStoreBackoff)
 	if more, ok := h.warningLimit.Allow("retry", time.Now()); ok {
 		h.l.logger.Warn("a store operation failed; retrying", "error", err, "in", op.backoff, "more", more)
 	}
+
 	h.addOpsInBackoff(queue, 1)
 	time.AfterFunc(op.backoff, func() {
 		h.enqueueOp(queue, op)

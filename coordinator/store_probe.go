@@ -12,45 +12,66 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
+// A worker can often open the store directly, which is faster than reaching it through the coordinator. However, the
+// same URL may name a different store on the worker's machine, as a local path does. The coordinator therefore creates
+// a store probe, which is an object with a random name, and a worker uses the store directly only if it finds that
+// object.
+
 // storeProbePrefix is the prefix of store probes.
 const storeProbePrefix = "probe/"
 
-// createStoreProbe creates the store probe. A worker that opens the store directly looks for this object to verify that
-// it has the right store. createStoreProbe also deletes this coordinator's earlier probes. A failed write is retried in
-// the background, and workers reach the store through the coordinator until it succeeds.
+const (
+	// firstStoreProbeTimeout is the timeout of the first attempt to create the store probe, which blocks startup.
+	firstStoreProbeTimeout = 5 * time.Second
+	// storeProbeRetryTimeout is the timeout of later attempts.
+	storeProbeRetryTimeout = time.Minute
+)
+
+// createStoreProbe creates the store probe. A failed write is retried in the background, and workers reach the store
+// through the coordinator until it succeeds.
 func (c *Coordinator) createStoreProbe(ctx context.Context) {
 	if c.config.StoreURL == "" {
 		return
 	}
-	ownPrefix := fmt.Sprintf("%s%x/", storeProbePrefix, sha256.Sum256([]byte(c.config.Address)))
-	try := func(timeout time.Duration) error {
-		ctx, cancel := context.WithTimeout(ctx, timeout)
-		defer cancel()
-		name := ownPrefix + rand.Text()
-		err := errors.Join(store.DeleteAll(ctx, c.config.Store, ownPrefix), c.config.Store.Create(ctx, name, strings.NewReader(name)))
-		if err == nil {
-			c.storeProbeName.Store(name)
-		}
-		return err
-	}
-	err := try(firstStoreProbeTimeout)
+	err := c.writeStoreProbe(ctx, firstStoreProbeTimeout)
 	if err == nil || ctx.Err() != nil {
 		return
 	}
+
 	c.config.Logger.Warn("workers reach the store only through this coordinator, until it accepts a write", "error", err)
 	c.goroutines.tryGo(func() {
-		for pause := minStoreBackoff; try(storeProbeRetryTimeout) != nil; pause = min(2*pause, maxStoreBackoff) {
+		for pause := minStoreBackoff; ; pause = min(2*pause, maxStoreBackoff) {
+			if err := c.writeStoreProbe(ctx, storeProbeRetryTimeout); err == nil {
+				c.config.Logger.Info("the store has accepted a write, so workers may use it directly")
+				return
+			}
 			select {
 			case <-time.After(pause):
 			case <-ctx.Done():
 				return
 			}
 		}
-		c.config.Logger.Info("the store has accepted a write, so workers may use it directly")
 	})
 }
 
-// currentStoreProbe returns the name of the object that createStoreProbe has written, or "" if the object doesn't exist yet.
+// writeStoreProbe makes one attempt to replace this coordinator's earlier probes with a new one.
+func (c *Coordinator) writeStoreProbe(ctx context.Context, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	ownPrefix := fmt.Sprintf("%s%x/", storeProbePrefix, sha256.Sum256([]byte(c.config.Address)))
+	name := ownPrefix + rand.Text()
+
+	deleteErr := store.DeleteAll(ctx, c.config.Store, ownPrefix)
+	createErr := c.config.Store.Create(ctx, name, strings.NewReader(name))
+	if err := errors.Join(deleteErr, createErr); err != nil {
+		return err
+	}
+	c.storeProbeName.Store(name)
+	return nil
+}
+
+// currentStoreProbe returns the name of the object that createStoreProbe has written, or "" if the object doesn't exist
+// yet.
 func (c *Coordinator) currentStoreProbe() string {
 	name, _ := c.storeProbeName.Load().(string)
 	return name

@@ -30,6 +30,7 @@ func PrepareRestoredStore(ctx context.Context, s store.Store) (name consensus.Lo
 		if !report.IsRestorable {
 			return nil, errors.New("it is damaged; use another backup")
 		}
+
 		for _, fact := range ledger.PauseAllFacts(logged, model.Time(time.Now().UnixNano())) {
 			pauses = append(pauses, state.EncodeFact(fact))
 		}
@@ -39,6 +40,7 @@ func PrepareRestoredStore(ctx context.Context, s store.Store) (name consensus.Lo
 	if err != nil {
 		return name, 0, fmt.Errorf("pause the jobs in the log: %w", err)
 	}
+
 	name, err = log.Rename(ctx, s)
 	return name, paused, err
 }

@@ -17,11 +17,12 @@ func isDiskFullError(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }
 
-// reserveStoreSpace reserves room in the store for a submission of the given size, and reports whether the submission
-// fits. It leaves room for the log, and for other submissions that are not yet written. The caller must call
+// reserveStoreSpace reserves space in the store for a submission of the given size, and reports whether the submission
+// fits. It leaves space for the log, and for other submissions that are not yet written. The caller must call
 // release even if the submission doesn't fit.
 func (c *Coordinator) reserveStoreSpace(bytes int) (fits bool, release func()) {
-	fits = c.reservedStoreBytes.Add(int64(bytes)) <= store.Spare(c.config.Store)
+	totalReserved := c.reservedStoreBytes.Add(int64(bytes))
+	fits = totalReserved <= store.Spare(c.config.Store)
 	return fits, func() { c.reservedStoreBytes.Add(-int64(bytes)) }
 }
 

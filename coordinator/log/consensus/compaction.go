@@ -37,7 +37,7 @@ type compactionState struct {
 	retrySnapshotAt          Time // the earliest time for the next snapshot
 	bytesSinceSnapshot       int  // bytes of the entries since the last snapshot
 	entriesSinceSnapshot     int  // the number of entries since the last snapshot
-	coveredByPendingSnapshot struct{ grown, entries int }
+	coveredByPendingSnapshot struct{ bytes, entries int }
 	smoothedWriteLatency     time.Duration // the smoothed time to write an entry
 
 	isStoreNearlyFull      bool // the store was nearly full at the last entry
@@ -82,7 +82,7 @@ func (m *Machine) WantsSnapshot() bool {
 func (m *Machine) orderSnapshotSave(encodeState func() []byte) {
 	c := &m.compaction
 	c.pendingSnapshot = m.cursor.SnapshotRef()
-	c.coveredByPendingSnapshot.grown = c.bytesSinceSnapshot
+	c.coveredByPendingSnapshot.bytes = c.bytesSinceSnapshot
 	c.coveredByPendingSnapshot.entries = c.entriesSinceSnapshot
 	m.orders = append(m.orders, SaveSnapshot{m.cursor, encodeState})
 }
@@ -105,7 +105,7 @@ func (m *Machine) handleSnapshotSaved(result SnapshotSaved) {
 		c.snapshotsSinceLastFact = 0
 		return
 	}
-	c.bytesSinceSnapshot -= c.coveredByPendingSnapshot.grown
+	c.bytesSinceSnapshot -= c.coveredByPendingSnapshot.bytes
 	c.entriesSinceSnapshot -= c.coveredByPendingSnapshot.entries
 	if c.lastSnapshot.Number > 0 {
 		m.orders = append(m.orders, CompactLog{ThroughEntry: c.lastSnapshot.Number, KeepEntries: m.cursor.TermStartEntries})

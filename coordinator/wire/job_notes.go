@@ -1,0 +1,83 @@
+package wire
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+)
+
+// maxIneligibleWorkersShown limits how many workers are listed in a job's notes as unable to run the job.
+const maxIneligibleWorkersShown = 5
+
+// buildJobNotes returns all notes to show for a job. They include the notes from the planner and from attempts. They also
+// explain a restart, workers that can't run the job, attempts that were lost with their workers, and a
+// cancellation.
+func buildJobNotes(job placement.JobView) []*pb.Note {
+	notes := note.Add(slices.Clip(job.Plan.GetNotes()), job.Stats.Counters.GetNotes()...)
+	notes = note.Add(notes, job.Stats.StreamStatus.GetNotes()...)
+	if job.TypeWideningFailure != nil {
+		// Put the note about the restart first, because the planner's notes may report that it has widened the
+		// types further.
+		notes = append([]*pb.Note{protocol.RestartNote(job.TypeWideningFailure.Widenings)}, notes...)
+	}
+	if job.ShuffleLossRestarts >= state.MaxShuffleLossRestarts {
+		notes = append(notes, note.LostShuffleServers.New("worker", job.LastLostShuffleServer))
+	} else if job.ShuffleLossRestarts > 0 {
+		notes = append(notes, note.LostShuffleServer.New("worker", job.LastLostShuffleServer))
+	}
+	for _, u := range job.IneligibleWorkers[:min(len(job.IneligibleWorkers), maxIneligibleWorkersShown)] {
+		notes = append(notes, note.Scheduling.New("detail", fmt.Sprintf("worker %s gets no batches of this job: %s", u.Worker, u.Reason)))
+	}
+	if more := len(job.IneligibleWorkers) - maxIneligibleWorkersShown; more > 0 {
+		notes = append(notes, note.Scheduling.New("detail", fmt.Sprintf("and %d more workers", more)))
+	}
+	if job.LostAttempts.Count > 0 {
+		notes = append(notes, note.Scheduling.New("detail", job.LostAttempts.String()))
+	}
+	notes = append(notes, buildRetryWarnings(job.Job)...)
+	switch {
+	case job.Failure == nil:
+	case job.Phase == state.PhaseCancelled && job.Failure.Reason != "":
+		notes = append(notes, note.Cancelled.New("reason", job.Failure.Reason))
+	case job.Phase == state.PhaseDone:
+		notes = append(notes, note.Scheduling.New("detail", formatDeadLetterRetryFailure(job.Failure)))
+	}
+	return notes
+}
+
+// buildRetryWarnings returns a warning about retrying an ended job. It returns nil if a retry would simply run the missing
+// work.
+func buildRetryWarnings(j *state.Job) []*pb.Note {
+	switch {
+	case j.NeedsRebuild():
+		return []*pb.Note{note.RetryCannotAdd.New()}
+	case !j.CanReopen():
+		return nil
+	case j.HasLocalOutputs():
+		return []*pb.Note{note.RetryStartsOver.New()}
+	}
+	stage, _ := j.LastStageRepeatingCalls()
+	if stage == 0 && j.RetryAppendsToPipeline() {
+		return []*pb.Note{note.RetryAppends.New()}
+	}
+	// No warning is needed if no call is repeated. That includes a done job in which each program invocation writes its
+	// own output file, because a retry keeps these files.
+	if stage == 0 || j.Phase == state.PhaseDone && jobspec.NamingStage(DecodeSpec(j.EncodedSpec)) != nil {
+		return nil
+	}
+	return []*pb.Note{note.RetryRepeats.New()}
+}
+
+// formatDeadLetterRetryFailure returns the note about a failed retry of dead letters.
+func formatDeadLetterRetryFailure(fact *facts.JobFailure) string {
+	firstLine, _, _ := strings.Cut(jobFailureToProto(fact).GetMessage(), "\n")
+	return "the retry of the records that were sent to the dead letters has failed, and the result is unchanged: " + firstLine
+}

@@ -1,0 +1,227 @@
+package wire
+
+import (
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store/output"
+)
+
+// maxReportedNameBytes limits how much of an invalid object name is quoted in an error message.
+const maxReportedNameBytes = 500
+
+// sanitizeOutcome sanitizes an outcome from a worker, in place. It cuts all values down to their limits. It drops
+// unknown protobuf fields from the parts that the ledger keeps, but not from a plan. If the outcome's plan or
+// output is invalid, sanitizeOutcome turns the outcome into a failure.
+func sanitizeOutcome(o *workpb.Outcome, worker model.WorkerID) {
+	o.Kind = knownEnumOrZero(o.Kind)
+	o.Failure = protocol.ClipFailure(o.Failure)
+	switch knownEnumOrZero(o.Class) {
+	// The class is unknown, or is a class that only the ledger may assign. Treat the failure as retryable.
+	case model.ClassUnspecified, model.ClassCrashed:
+		o.Class = model.ClassRetryable
+	}
+	if r := o.Range; r != nil {
+		*r = pb.Range{Job: r.Job, Stage: r.Stage, From: r.From, To: r.To}
+	}
+	if d := o.Elapsed; d != nil {
+		elapsed := max(d.AsDuration(), 0)
+		*d = durationpb.Duration{Seconds: int64(elapsed / time.Second), Nanos: int32(elapsed % time.Second)}
+	}
+	o.LoadTime = clampDuration(o.LoadTime, o.Elapsed.AsDuration())
+	o.RateWait = clampDuration(o.RateWait, o.Elapsed.AsDuration())
+	o.LinkWait = sanitizeLinkWait(o.LinkWait, o.Elapsed.AsDuration())
+	o.RetryTime = clampDuration(o.RetryTime, o.Elapsed.AsDuration()-o.LoadTime.AsDuration())
+	o.RetriedError = protocol.Clip(o.RetriedError, protocol.MaxProgressBytes)
+	o.InputName = protocol.Clip(o.InputName, protocol.MaxProgressBytes)
+	o.NotableCalls = o.NotableCalls[:min(len(o.NotableCalls), protocol.MaxCallItems)]
+	for i, call := range o.NotableCalls {
+		o.NotableCalls[i] = protocol.ClipItem(call)
+	}
+	o.SeekTime = clampDuration(o.SeekTime, o.Elapsed.AsDuration()-o.LoadTime.AsDuration())
+	if o.Counters != nil {
+		sanitizeCounters(o.Counters)
+	}
+	for i, took := range o.StepTimes {
+		o.StepTimes[i] = clampDuration(took, maxStepTime)
+	}
+	if !model.IsSuccess(o.Class) || o.Kind != model.KindPlan && o.Kind != model.KindProcess {
+		o.Plan = nil
+	}
+	if !model.IsSuccess(o.Class) {
+		return
+	}
+	var err error
+	shuffleServer := o.Output.GetShuffleServer()
+	partner := o.Output.GetPartner()
+	o.Output, err = sanitizeOutput(o.Output, o.Range, o.Fence)
+	if err == nil && o.DeadLetters != nil {
+		o.DeadLetters, err = sanitizeOutput(o.DeadLetters, output.Letters(o.Range), o.Fence)
+	}
+	if err == nil && shuffleServer != nil && o.Output.GetObject() != "" {
+		shuffleServer.Worker = string(worker)
+		err = setShuffleServers(o.Output, shuffleServer, partner)
+	}
+	if err == nil && o.EarlyStop != nil {
+		err = sanitizeEarlyStop(o)
+	}
+	if err != nil {
+		rejectOutcome(o, model.ClassRetryable, err)
+	} else if o.Plan != nil {
+		o.Plan.Original = nil
+		if err := validateReportedPlan(o); err != nil {
+			rejectOutcome(o, model.ClassFatal, err)
+		}
+	}
+}
+
+// maxPostponedRetryDelay limits the pause before a postponed retry.
+const maxPostponedRetryDelay = time.Minute
+
+// sanitizeEarlyStop validates the position at which a batch has stopped early. It returns an error if that position lies
+// outside the batch, or if the batch has made no progress.
+func sanitizeEarlyStop(o *workpb.Outcome) error {
+	s := o.EarlyStop
+	from := o.Range.GetFrom()
+	to := model.RetainedRange(o.Range, o.ReturnedFrom).GetTo()
+	if p := s.PostponedRetry; p != nil {
+		s.PostponedRetry = &workpb.PostponedRetry{Number: p.Number, Backoff: clampDuration(p.Backoff, maxPostponedRetryDelay)}
+	}
+	s.Failure = protocol.ClipFailure(s.Failure)
+	s.FailedCall = protocol.ClipItem(s.FailedCall)
+	valid := from < s.Position && s.Position < to
+	if s.Failure != nil {
+		valid = from <= s.Position && s.Position < s.FailedTo && s.FailedTo <= to
+	}
+	if !valid || o.Kind != model.KindProcess {
+		return fmt.Errorf("a batch from %d to %d can't stop at %d", from, to, s.Position)
+	}
+	return nil
+}
+
+// rejectOutcome turns an outcome into a failure, after the coordinator has found the outcome to be invalid.
+func rejectOutcome(o *workpb.Outcome, class model.OutcomeClass, cause error) {
+	o.Class = class
+	o.Output = nil
+	o.Plan = nil
+	o.Failure = protocol.ClipFailure(&pb.Failure{Message: cause.Error(), ExitStatus: -1})
+}
+
+// maxInlineOutputBytes is the maximum size of the inline data in an outcome: 64 KiB, plus room for the frames' headers.
+const maxInlineOutputBytes = 64<<10 + 1<<10
+
+// sanitizeOutput validates an attempt's output and returns it, or returns nil if it is empty. Inline data must
+// consist of complete outputs. An output in the store must have the object name that belongs to the attempt's
+// lease.
+func sanitizeOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.Output, err error) {
+	object := m.GetObject()
+	data := m.GetInlineData()
+	var points []*workpb.SeekPoint
+	// Compute the count here instead of trusting the worker, because readers allocate memory based on it.
+	count := int64(1)
+	switch {
+	case object != "":
+		if expected := output.Name(r, f); object != expected {
+			return nil, fmt.Errorf("the output lies in the object %s; that of its lease would be %s", protocol.Clip(object, maxReportedNameBytes), expected)
+		}
+		data = nil
+		for _, p := range m.SeekPoints[:min(len(m.SeekPoints), output.MaxSeekPoints)] {
+			points = append(points, &workpb.SeekPoint{Records: max(p.GetRecords(), 0), Offset: max(p.GetOffset(), 0)})
+		}
+	case len(data) == 0:
+		return nil, nil
+	case len(data) > maxInlineOutputBytes:
+		return nil, fmt.Errorf("the output has %d bytes in the outcome; at most %d are allowed", len(data), maxInlineOutputBytes)
+	default:
+		if count, err = output.Count(data); err != nil {
+			return nil, err
+		}
+	}
+	*m = workpb.Output{
+		Kind: knownEnumOrZero(m.Kind), Bytes: max(m.Bytes, 0), Records: max(m.Records, 0), BatchCount: count,
+		Object: object, ObjectBytes: max(m.ObjectBytes, 0), InlineData: data, SeekPoints: points, IndexBytes: max(m.IndexBytes, 0),
+	}
+	return m, nil
+}
+
+// setShuffleServers validates the workers that are said to hold an output, and adds them to it. The ledger refuses an
+// output that is left without a partner.
+func setShuffleServers(o *workpb.Output, producer, partner *workpb.ShuffleServer) (err error) {
+	o.ShuffleServer, err = sanitizeShuffleServer(producer)
+	if err != nil || partner == nil || partner.Worker == producer.Worker {
+		return err
+	}
+	o.Partner, err = sanitizeShuffleServer(partner)
+	return err
+}
+
+func sanitizeShuffleServer(m *workpb.ShuffleServer) (*workpb.ShuffleServer, error) {
+	address := normalizeIPAddress(m.Address)
+	if address == "" {
+		return nil, fmt.Errorf("the output is held at %.80q, which is not an IP address with a port", m.Address)
+	}
+	return &workpb.ShuffleServer{Worker: protocol.Clip(m.Worker, maxReportedNameBytes), Address: address, Incarnation: m.Incarnation}, nil
+}
+
+// normalizeIPAddress returns an IP address with its port, or "" if the text is anything else.
+func normalizeIPAddress(text string) string {
+	address, err := netip.ParseAddrPort(protocol.Clip(text, maxReportedNameBytes))
+	if err != nil {
+		return ""
+	}
+	return address.String()
+}
+
+// validateReportedPlan rejects a plan if its file list belongs to another lease, or if it has an enum value that this version
+// doesn't know. The ledger checks the rest of the plan.
+func validateReportedPlan(o *workpb.Outcome) error {
+	list := o.Plan.FileList
+	expected := output.FileListName(o.Range, o.Fence)
+	if list != nil && list.Object != expected {
+		return fmt.Errorf("the plan's files are listed in the object %s; that of its lease would be %s", protocol.Clip(list.Object, maxReportedNameBytes), expected)
+	}
+	if unit := list.GetUnit(); knownEnumOrZero(unit) != unit {
+		return fmt.Errorf("the files have a unit of number %d: the worker that planned them is newer than its coordinator", unit)
+	}
+	for _, f := range o.Plan.Fragments {
+		if knownEnumOrZero(f.Unit) != f.Unit {
+			return fmt.Errorf("fragment %s has a unit of number %d: the worker that planned it is newer than its coordinator", f.Path, f.Unit)
+		}
+	}
+	unknownMode := func(r *workpb.StageRead) bool { return knownEnumOrZero(r.Mode) != r.Mode }
+	for _, s := range o.Plan.Stages {
+		if knownEnumOrZero(s.Input) != s.Input || knownEnumOrZero(s.Output) != s.Output ||
+			knownEnumOrZero(s.Cut.GetRule()) != s.Cut.GetRule() || slices.ContainsFunc(s.Reads, unknownMode) {
+			return fmt.Errorf("stage %s has an input, output or cut that is not known: the worker that planned it is newer than its coordinator", s.Name)
+		}
+	}
+	return nil
+}
+
+// sanitizeCounters brings counters within the protocol's limits.
+func sanitizeCounters(c *pb.Counters) {
+	var custom map[string]int64
+	if len(c.Custom) > 0 {
+		custom = map[string]int64{}
+		for _, name := range slices.Sorted(maps.Keys(c.Custom)) {
+			if len(name) <= protocol.MaxCounterNameBytes && len(custom) < protocol.MaxCounters {
+				custom[name] = c.Custom[name]
+			}
+		}
+	}
+	*c = pb.Counters{
+		RecordsIn: max(c.RecordsIn, 0), BytesIn: max(c.BytesIn, 0), RecordsOut: max(c.RecordsOut, 0), BytesOut: max(c.BytesOut, 0),
+		RecordsSkipped: max(c.RecordsSkipped, 0), RecordsRepeated: max(c.RecordsRepeated, 0), FilesOut: max(c.FilesOut, 0), Custom: custom,
+		Notes: protocol.ClipNotes(c.Notes, note.MaxGathered+1),
+	}
+}

@@ -47,7 +47,7 @@ func eachStore(b *testing.B, run func(*testing.B, store.Store)) {
 	b.Run("folder", func(b *testing.B) { run(b, fsyncingStore{store.NewMemory(), b.TempDir()}) })
 }
 
-// benchLeader owns a log, as the coordinator's owner goroutine does, but has no ledger.
+// benchLeader owns a log, as the coordinator's event loop does, but has no ledger.
 type benchLeader struct {
 	*Log
 	isLeader         bool

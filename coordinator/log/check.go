@@ -12,6 +12,17 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
+// This file implements Check, which reads a log as a new coordinator would, but continues past damage in order to
+// report all of it. One pass has three steps:
+//
+//  1. List the log's objects.
+//  2. Decode every snapshot, and start from the oldest intact one.
+//  3. Decode every entry, and replay those after that snapshot. After a damaged or missing entry, the replay resumes
+//     at the next intact snapshot. If there is none, the log can't be restored.
+
+// maxCheckPasses limits how often Check starts over. A coordinator rarely deletes objects during a pass.
+const maxCheckPasses = 3
+
 // CheckReport is the result of Check.
 type CheckReport struct {
 	LogName       consensus.LogName
@@ -36,23 +47,21 @@ func (f Finding) String() string { return f.Object + ": " + f.Problem }
 var errTruncatedDuringCheck = errors.New("the log was shortened while it was checked; check it again")
 
 // Check verifies a whole log and its snapshots. It changes nothing, so coordinators may keep running. It passes to
-// emit the same Restored and Facts events that a coordinator would get from the log. An error means that the store
-// could not be read.
+// emit the same StateRestored and Facts notifications that a coordinator would get from the log. An error means that
+// the store could not be read.
 func Check(ctx context.Context, s store.Store, emit func(consensus.Notification)) (CheckReport, error) {
-	var c integrityChecker
-	// Start over if a coordinator deletes objects during the check. That is rare, so a retry usually succeeds.
-	for range 3 {
-		c = integrityChecker{orderExecutor: orderExecutor{store: s}, emit: emit}
+	for range maxCheckPasses {
+		c := integrityChecker{orderExecutor: orderExecutor{store: s}, emit: emit}
 		err := c.checkAllObjects(ctx)
-		if c.formatErr != nil {
+		switch {
+		case c.formatErr != nil:
 			return CheckReport{}, c.formatErr
-		}
-		if err == nil {
+		case err == nil:
 			return c.report, nil
-		}
-		if !errors.Is(err, store.ErrMissing) {
+		case !errors.Is(err, store.ErrMissing):
 			return CheckReport{}, fmt.Errorf("check the log: %w", err)
 		}
+		// A coordinator has deleted a listed object, so start over.
 	}
 	return CheckReport{}, fmt.Errorf("check the log: %w", errTruncatedDuringCheck)
 }
@@ -65,7 +74,7 @@ type integrityChecker struct {
 	intactSnapshots     []*consensus.Snapshot // the snapshots that are not damaged
 	newestSnapshotEntry consensus.EntryNumber // the highest entry number in the name of any snapshot
 	cursor              consensus.Cursor
-	isBlockedByDamage   bool  // damage keeps the audit from reading past its current place
+	isBlockedByDamage   bool  // damage keeps the cursor from advancing
 	formatErr           error // set if an object has an unsupported format
 }
 
@@ -81,26 +90,32 @@ func (c *integrityChecker) checkAllObjects(ctx context.Context) error {
 			entries = append(entries, object.Name)
 		}
 	}
-	if err := errors.Join(c.checkSnapshots(ctx, snapshots), c.checkEntries(ctx, entries)); err != nil {
+
+	snapshotErr := c.checkSnapshots(ctx, snapshots)
+	entryErr := c.checkEntries(ctx, entries)
+	if err := errors.Join(snapshotErr, entryErr); err != nil {
 		return err
 	}
 	if !c.isBlockedByDamage {
 		c.skipToSnapshot(c.newestSnapshotEntry)
 	}
-	r := &c.report
-	r.LogName = c.cursor.LogName
-	r.Term = c.cursor.Term
-	r.Leader = c.cursor.Leader
-	r.LastEntry = c.cursor.Number
-	r.EntryCount = len(entries)
-	r.SnapshotCount = len(snapshots)
-	r.IsRestorable = !c.isBlockedByDamage
+
+	c.report = CheckReport{
+		LogName:       c.cursor.LogName,
+		Term:          c.cursor.Term,
+		Leader:        c.cursor.Leader,
+		LastEntry:     c.cursor.Number,
+		EntryCount:    len(entries),
+		SnapshotCount: len(snapshots),
+		Findings:      c.report.Findings,
+		IsRestorable:  !c.isBlockedByDamage,
+	}
 	return nil
 }
 
 func (c *integrityChecker) recordFinding(object string, err error) {
 	c.formatErr = cmp.Or(c.formatErr, ExplainFormatError(err))
-	c.report.Findings = append(c.report.Findings, Finding{object, err.Error()})
+	c.report.Findings = append(c.report.Findings, Finding{Object: object, Problem: err.Error()})
 }
 
 func (c *integrityChecker) checkSnapshots(ctx context.Context, names []string) error {
@@ -111,6 +126,7 @@ func (c *integrityChecker) checkSnapshots(ctx context.Context, names []string) e
 		}
 		c.checkSnapshot(name, data)
 	}
+
 	if len(c.intactSnapshots) > 0 {
 		c.restoreSnapshot(c.intactSnapshots[0])
 	} else {
@@ -128,6 +144,7 @@ func (c *integrityChecker) checkSnapshot(name string, data []byte) {
 	case err == nil && s.SnapshotRef() != ref:
 		err = fmt.Errorf("it holds %s", s.SnapshotRef().ObjectName())
 	}
+
 	c.newestSnapshotEntry = max(c.newestSnapshotEntry, ref.Number)
 	if err != nil {
 		c.recordFinding(name, err)
@@ -142,21 +159,24 @@ func (c *integrityChecker) checkEntries(ctx context.Context, names []string) err
 		if err := errors.Join(errs...); err != nil {
 			return err
 		}
+
 		for i, name := range group {
-			if n, ok := consensus.ParseEntryName(name); !ok {
+			n, ok := consensus.ParseEntryName(name)
+			if !ok {
 				c.recordFinding(name, errors.New("its name is not a valid entry name"))
-			} else if err := c.advanceToEntry(ctx, n-1); err != nil {
-				return err
-			} else {
-				c.checkEntry(n, entries[i])
+				continue
 			}
+			if err := c.advanceToEntry(ctx, n-1); err != nil {
+				return err
+			}
+			c.checkEntry(n, entries[i])
 		}
 	}
 	return nil
 }
 
-// advanceToEntry advances the audit to entry n, across any entries that were not in the store's listing. Each such entry
-// was written during the listing, or is covered by a snapshot, or is missing.
+// advanceToEntry advances the cursor to entry n, across any entries that were not in the store's listing. Each such
+// entry was written during the listing, or is covered by a snapshot, or is missing.
 func (c *integrityChecker) advanceToEntry(ctx context.Context, n consensus.EntryNumber) error {
 	for c.cursor.Number < n && !c.isBlockedByDamage {
 		next := c.cursor.Number + 1
@@ -180,7 +200,7 @@ func (c *integrityChecker) advanceToEntry(ctx context.Context, n consensus.Entry
 func (c *integrityChecker) checkEntry(n consensus.EntryNumber, data []byte) {
 	e, err := consensus.DecodeEntry(data)
 	switch {
-	case err != nil:
+	case err != nil: // reported below
 	case e.Number != n:
 		err = fmt.Errorf("it holds entry %d", e.Number)
 	case n == c.cursor.Number+1:
@@ -196,8 +216,8 @@ func (c *integrityChecker) checkEntry(n consensus.EntryNumber, data []byte) {
 	}
 }
 
-// skipToSnapshot skips ahead to the first snapshot at or after entry n. It does nothing if the audit has already reached
-// entry n.
+// skipToSnapshot skips ahead to the first snapshot at or after entry n. It does nothing if the cursor has already
+// reached entry n.
 func (c *integrityChecker) skipToSnapshot(n consensus.EntryNumber) {
 	if n <= c.cursor.Number {
 		return
@@ -214,7 +234,8 @@ func (c *integrityChecker) restoreSnapshot(s *consensus.Snapshot) {
 	c.emit(consensus.StateRestored{State: s.State})
 }
 
-// compareSnapshotChecksums checks that any snapshot of the current entry has the same checksum as the entries read so far.
+// compareSnapshotChecksums checks that any snapshot of the current entry has the same checksum as the entries read so
+// far.
 func (c *integrityChecker) compareSnapshotChecksums() {
 	for _, s := range c.intactSnapshots {
 		if s.Number == c.cursor.Number && s.HistoryChecksum != c.cursor.HistoryChecksum {

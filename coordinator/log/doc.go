@@ -4,33 +4,33 @@
 //
 // A log belongs to one goroutine, which also owns the ledger:
 //
-//	l, err := log.Open(s, log.Options{Writer: "c1"})
+//	l, err := log.Open(s, log.Options{WriterAddress: "c1"})
 //	...
 //	defer l.Close()
-//	l.Lead(0)
+//	l.RequestLeadership(0)
 //	for {
 //		select {
 //		case call := <-inbox:
 //			call(ledger) // changes it at once, and appends what changed: l.Append(facts...)
-//			waiting.push(l.Barrier(), answer)
+//			waiting.push(l.Barrier(), response)
 //		case <-l.Ready():
 //		}
-//		for _, n := range l.Turn() {
+//		for _, n := range l.Advance() {
 //			switch n := n.(type) {
 //			case consensus.StateRestored:
 //				ledger = decode(n.State)
 //			case consensus.Facts:
 //				ledger.apply(n)
 //			case consensus.BecameLeader:
-//				ledger.lead(n.Log, n.Term)
+//				ledger.lead(n.LogName, n.Term)
 //			case consensus.EntryDurable:
-//				waiting.keep(n.Mark)
+//				waiting.deliverThrough(n.Number)
 //			case consensus.Deposed:
 //				waiting.fail()
 //			}
 //		}
 //		if l.WantsSnapshot() {
-//			l.Snapshot(ledger.freeze())
+//			l.RequestSnapshot(ledger.freeze())
 //		}
 //	}
 //
@@ -52,25 +52,27 @@
 //  3. The candidate reads to the log's end, and creates the entry that begins its term. It leads once it has checked
 //     that this entry is not stale. Its replica becomes the state of a new ledger.
 //  4. The leader applies each fact at once, and writes the facts in entries, one entry at a time. Ordinary grants are
-//     sent without waiting. Each deferred order waits for an entry whose write starts after the order was deferred, even if that
-//     entry is empty (package dispatch).
+//     sent without waiting. Each deferred order waits for an entry whose write starts after the order was deferred,
+//     even if that entry is empty (package dispatch).
 //  5. From time to time, the leader saves a snapshot at a durable entry. It then deletes the older objects that the
 //     previous snapshot covers, except for the first entry of each term.
-//  6. A leader that finds its next number taken is deposed. It drops its waiting deferred orders and its state, and returns to
-//     step 1.
+//  6. A leader that finds its next number taken is deposed. It drops its waiting deferred orders and its state, and
+//     returns to step 1.
 //
 // Invariants (TestSeeds is the simulation in package consensus, and a quoted name is a planted bug in that package's
 // planted_test.go):
 //
-//   - A term has at most one leader, so the fences of two leaders differ. TestSeeds, TestFailover_CandidateForTakenTermFollows.
+//   - A term has at most one leader, so the fences of two leaders differ. TestSeeds,
+//     TestFailover_CandidateForTakenTermFollows.
 //   - All replicas apply the same facts in the same order. A deposed leader forgets the facts that it failed to write.
 //     TestSeeds, TestFailover_DeposedLeaderDropsUnwrittenFacts; "a deposed leader keeps the facts that it applied".
-//   - A deferred order is delivered only when all earlier facts are durable. TestFailover_ReplacesLeaderWithFailedStore in
-//     package coordinator; "a missing entry counts as created".
-//   - A deferred order proves that its coordinator still led after deferring it, so an answer that waits for the log is never
-//     stale. TestSeeds; "a deferred order uses the entry that is already being written".
-//   - Deleting entries never lets a paused coordinator lead from an old state. TestStaleTermEntry_DivergedReplicaRestoresBeforeLeading; "the entries that
-//     begin terms are deleted, too", "a diverged replica leads".
+//   - A deferred order is delivered only when all earlier facts are durable. TestFailover_ReplacesLeaderWithFailedStore
+//     in package coordinator; "a missing entry counts as created".
+//   - A deferred order proves that its coordinator still led after deferring it, so a response that waits for the log
+//     is never stale. TestSeeds; "a deferred order uses the entry that is already being written".
+//   - Deleting entries never lets a paused coordinator lead from an old state.
+//     TestStaleTermEntry_DivergedReplicaRestoresBeforeLeading; "the entries that begin terms are deleted, too", "a
+//     diverged replica leads".
 //   - A snapshot holds exactly the facts up to its entry. TestSeeds; "a snapshot is written before its entry".
 //   - A damaged entry is never skipped. A coordinator that needs the entry can't lead until it is repaired, or a
 //     snapshot covers it. TestDamage_RepairedEntryResumesLog. But if the store loses the newest entry, a later reader
@@ -81,10 +83,10 @@
 //   - Of a standby: nothing changes, because a standby doesn't write the log.
 //   - Of a candidate, after it has created its entry: the log has a term without facts, and a standby takes over as
 //     from any leader. A coordinator that restarts at the last leader's address takes over at once.
-//   - Of the leader, before an entry is created: the entry's facts are lost, and no deferred order has relied on them. Grants
-//     may have; "Leases and fences" in package ledger says what happens to these.
-//   - Of the leader, after that but before the deferred orders are delivered: the facts count, though the callers have no
-//     answer. A worker repeats its outcome, and a submission that is repeated with its key finds the same job.
+//   - Of the leader, before an entry is created: the entry's facts are lost, and no deferred order has relied on them.
+//     Grants may have; "Leases and fences" in package ledger says what happens to these.
+//   - Of the leader, after that but before the deferred orders are delivered: the facts count, though the callers have
+//     no response. A worker repeats its outcome, and a submission that is repeated with its key finds the same job.
 //   - Of the leader, during step 5: the previous snapshot and all later entries remain. The deletion after a later
 //     snapshot removes the leftovers.
 package log

@@ -18,6 +18,7 @@ func CheckFormat(ctx context.Context, s store.Store) error {
 	if err != nil || name == "" {
 		return nil
 	}
+
 	data, _ := store.ReadAll(ctx, s, name, 0, -1)
 	if strings.HasPrefix(name, consensus.SnapshotPrefix) {
 		_, err = consensus.DecodeSnapshot(data)

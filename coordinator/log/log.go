@@ -12,11 +12,17 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
+// This file is the I/O shell around consensus.Machine. Advance steps the machine on the caller's goroutine, and starts
+// a goroutine for each store operation that the machine orders. When an operation finishes or the machine's timer
+// fires, Ready signals the caller to call Advance again.
+
+const defaultMinBytesBetweenSnapshots = 1 << 20
+
 // Options are a coordinator's settings for the log.
 type Options struct {
 	WriterAddress            string // the coordinator's address; at most 255 bytes
 	MinBytesBetweenSnapshots int    // the minimum bytes of entries between two snapshots; 0 means 1 MiB
-	UsesTLS                  bool   // record in the store that the cluster uses certificates; see [Secured]
+	UsesTLS                  bool   // record in the store that the cluster uses certificates; see [RequiresTLS]
 	Logger                   *slog.Logger
 }
 
@@ -43,16 +49,29 @@ func Open(s store.Store, o Options) (*Log, error) {
 	if len(o.WriterAddress) > consensus.MaxWriterAddressBytes {
 		return nil, fmt.Errorf("log: the coordinator's name has %d bytes, and %d are the limit", len(o.WriterAddress), consensus.MaxWriterAddressBytes)
 	}
-	return newLog(s, o, false), nil
+	return newLog(s, o, keepLogName), nil
 }
 
-func newLog(s store.Store, options Options, rename bool) *Log {
-	config := consensus.Config{WriterAddress: options.WriterAddress, MinBytesBetweenSnapshots: options.MinBytesBetweenSnapshots, RenameLog: rename}
+// logNaming specifies whether a new term keeps the log's name, or gives the log a new random name.
+type logNaming int
+
+const (
+	keepLogName logNaming = iota
+	renameLog
+)
+
+func newLog(s store.Store, options Options, naming logNaming) *Log {
+	config := consensus.Config{
+		WriterAddress:            options.WriterAddress,
+		MinBytesBetweenSnapshots: options.MinBytesBetweenSnapshots,
+		RenameLog:                naming == renameLog,
+	}
 	if config.MinBytesBetweenSnapshots <= 0 {
-		config.MinBytesBetweenSnapshots = 1 << 20
+		config.MinBytesBetweenSnapshots = defaultMinBytesBetweenSnapshots
 	}
 	rand.Read(config.Nonce[:]) // never fails
 	rand.Read(config.NewLogName[:])
+
 	l := &Log{
 		machine:      consensus.New(config),
 		executor:     orderExecutor{store: s, logger: options.Logger, needsTLSMarker: options.UsesTLS},
@@ -72,7 +91,7 @@ func (l *Log) Close() {
 	l.runningOrders.Wait()
 }
 
-// Ready returns a channel that receives a value when Turn should be called.
+// Ready returns a channel that receives a value when Advance should be called.
 func (l *Log) Ready() <-chan struct{} { return l.ready }
 
 func (l *Log) signalReady() {
@@ -83,7 +102,7 @@ func (l *Log) signalReady() {
 }
 
 // Advance drives the log. It starts writing the appended facts, unless a write is already running. It returns the
-// events (consensus.Notification) that have occurred since the last call, in order. The result is valid until the next
+// notifications that have occurred since the last call, in order. The result is valid until the next
 // call.
 func (l *Log) Advance() []consensus.Notification {
 	l.notifications = l.notifications[:0]
@@ -105,6 +124,8 @@ func (l *Log) stepMachine(result consensus.StoreResult) {
 	for _, o := range orders {
 		l.runningOrders.Go(func() { l.executeOrder(o) })
 	}
+
+	// Reset the timer only if it has fired, or if the next step is due before it fires.
 	if now >= l.timerDueAt {
 		l.timerDueAt = 0
 	}
@@ -126,44 +147,48 @@ func (l *Log) executeOrder(o consensus.Order) {
 	}
 }
 
-// RequestLeadership asks to become the leader once the log has been read to its end. It asks for the given term, or for the
-// next term if term is 0. A later Turn returns Leading on success. It returns Deposed if another coordinator is
-// writing, or has already begun that term.
+// RequestLeadership asks to become the leader once the log has been read to its end. It asks for the given term, or for
+// the next term if term is 0. A later Advance returns BecameLeader on success. It returns Deposed if another
+// coordinator is writing, or has already begun that term.
 func (l *Log) RequestLeadership(term consensus.Term) {
 	l.machine.RequestLeadership(term)
 	l.signalReady()
 }
 
-// ChallengeLeader is like Lead for the next term, but ends with Deposed if the log has grown since it was last read.
+// ChallengeLeader is like RequestLeadership for the next term, but ends with Deposed if the log has grown since it was
+// last read.
 func (l *Log) ChallengeLeader() {
 	l.machine.ChallengeLeader()
 	l.signalReady()
 }
 
-// SetHeartbeats specifies whether this leader writes empty entries while it is idle. It takes effect with the next Turn.
+// SetHeartbeats specifies whether this leader writes empty entries while it is idle. It takes effect with the next
+// Advance.
 func (l *Log) SetHeartbeats(enabled bool) { l.machine.SetHeartbeats(enabled) }
 
 // LeaderSilence returns how long this standby has watched the log without finding a new entry.
 func (l *Log) LeaderSilence() time.Duration { return l.machine.LeaderSilence() }
 
 // Append adds facts to the log, after the ledger has applied them. It copies the facts, and puts them into the
-// same entry if they total less than MaxFact bytes. If this coordinator is not the leader, Append drops the facts.
+// same entry if they total less than consensus.MaxFactBytes bytes. If this coordinator is not the leader, Append drops
+// the facts.
 func (l *Log) Append(facts ...[]byte) {
 	l.machine.Append(facts...)
 	l.signalReady()
 }
 
-// Barrier returns a mark, which is an entry number to wait for. A Durable event for that mark proves two things:
+// Barrier returns the number of an entry to wait for. EntryDurable for that entry proves two things:
 // all facts appended before the call are durable, and this coordinator was still the leader after the call.
 func (l *Log) Barrier() consensus.EntryNumber {
-	defer l.signalReady()
-	return l.machine.Barrier()
+	number := l.machine.Barrier()
+	l.signalReady()
+	return number
 }
 
 // Position returns the log's name, and the last entry that was read or written.
 func (l *Log) Position() (consensus.LogName, consensus.EntryNumber) { return l.machine.Position() }
 
-// WantsSnapshot reports whether to call Snapshot.
+// WantsSnapshot reports whether to call RequestSnapshot.
 func (l *Log) WantsSnapshot() bool { return l.machine.WantsSnapshot() }
 
 // RequestSnapshot requests a snapshot. The argument must encode the state that results from all facts appended so far.
@@ -173,8 +198,8 @@ func (l *Log) RequestSnapshot(encodeState func() []byte) {
 	l.signalReady()
 }
 
-// CheckForNewEntries signals that another coordinator may have written to the log, for example because gossip reports a later
-// term. A leader then checks whether it was deposed, and a standby reads new entries at once.
+// CheckForNewEntries signals that another coordinator may have written to the log, for example because gossip reports a
+// later term. A leader then checks whether it was deposed, and a standby reads new entries at once.
 func (l *Log) CheckForNewEntries() {
 	l.machine.CheckForNewEntries()
 	l.signalReady()

@@ -35,7 +35,7 @@ func openNode(t *testing.T, s store.Store, name string) *node {
 	return &node{Log: l, t: t}
 }
 
-// advanceUntilTrue calls the log's Turn method until done returns true. Under synctest, this takes no real time.
+// advanceUntilTrue calls the log's Advance method until done returns true. Under synctest, this takes no real time.
 func (n *node) advanceUntilTrue(done func() bool) {
 	n.t.Helper()
 	timeout := time.After(time.Hour)

@@ -9,28 +9,33 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
+// This file lets maintenance commands change a log while no coordinator runs. Such a command begins a term of its own,
+// as a coordinator would, so it is deposed if a coordinator is writing after all.
+
 // Rename gives a log a new random name. Call it after restoring a backup, before any coordinator uses the store.
 // Workers may still hold leases that were granted after the backup was made. The log's name is part of every
 // lease, so a new name keeps new leases from colliding with these old leases. No coordinator may use the store
 // while Rename runs.
 func Rename(ctx context.Context, s store.Store) (consensus.LogName, error) {
-	l, err := openAsLeader(ctx, s, true)
+	l, err := openAsLeader(ctx, s, renameLog)
 	if err != nil {
 		return consensus.LogName{}, fmt.Errorf("rename the log: %w", err)
 	}
 	defer l.Close()
+
 	name, _ := l.Position()
 	return name, nil
 }
 
-// AppendOffline appends facts to a log that no coordinator uses, and returns once they are durable. It calls decide only after
-// it has begun its own term, so decide sees every earlier entry.
+// AppendOffline appends facts to a log that no coordinator uses, and returns once they are durable. It calls buildFacts
+// only after it has begun its own term, so buildFacts sees every earlier entry.
 func AppendOffline(ctx context.Context, s store.Store, buildFacts func() ([][]byte, error)) error {
-	l, err := openAsLeader(ctx, s, false)
+	l, err := openAsLeader(ctx, s, keepLogName)
 	if err != nil {
 		return err
 	}
 	defer l.Close()
+
 	facts, err := buildFacts()
 	if err != nil {
 		return err
@@ -38,21 +43,23 @@ func AppendOffline(ctx context.Context, s store.Store, buildFacts func() ([][]by
 	l.Append(facts...)
 	barrier := l.Barrier()
 	return l.advanceUntil(ctx, func(n consensus.Notification) bool {
-		durable, is := n.(consensus.EntryDurable)
-		return is && durable.Number >= barrier
+		durable, ok := n.(consensus.EntryDurable)
+		return ok && durable.Number >= barrier
 	})
 }
 
 // openAsLeader begins a new term in an existing log. The caller closes the log.
-func openAsLeader(ctx context.Context, s store.Store, rename bool) (*Log, error) {
-	next, snapshots, err := (&orderExecutor{store: s}).listLog(ctx, consensus.ListLog{})
+func openAsLeader(ctx context.Context, s store.Store, naming logNaming) (*Log, error) {
+	executor := orderExecutor{store: s}
+	firstEntry, snapshots, err := executor.listLog(ctx, consensus.ListLog{})
 	if err != nil {
 		return nil, err
 	}
-	if next == 0 && len(snapshots) == 0 {
+	if firstEntry == 0 && len(snapshots) == 0 {
 		return nil, errors.New("there is none in this store")
 	}
-	l := newLog(s, Options{WriterAddress: "restored"}, rename)
+
+	l := newLog(s, Options{WriterAddress: "restored"}, naming)
 	l.RequestLeadership(0)
 	err = l.advanceUntil(ctx, func(n consensus.Notification) bool {
 		_, leads := n.(consensus.BecameLeader)
@@ -65,7 +72,8 @@ func openAsLeader(ctx context.Context, s store.Store, rename bool) (*Log, error)
 	return l, nil
 }
 
-// advanceUntil drives the log until the wanted event occurs. Unlike a coordinator, it gives up if the store fails.
+// advanceUntil drives the log until the wanted notification arrives. Unlike a coordinator, it gives up if the store
+// fails.
 func (l *Log) advanceUntil(ctx context.Context, wanted func(consensus.Notification) bool) error {
 	for {
 		select {
@@ -73,6 +81,7 @@ func (l *Log) advanceUntil(ctx context.Context, wanted func(consensus.Notificati
 			return ctx.Err()
 		case <-l.Ready():
 		}
+
 		for _, n := range l.Advance() {
 			switch n := n.(type) {
 			case consensus.Deposed:

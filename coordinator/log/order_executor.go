@@ -17,9 +17,9 @@ const (
 	entryTimeout       = 30 * time.Second
 	snapshotTimeout    = 10 * time.Minute // also applies to deleting obsolete objects
 	maxConcurrentReads = 16
-	// lowSpaceThresholdBytes is the threshold for a nearly full store, in bytes of free space beyond the store's reserve. If the
-	// store has less space than this, the leader keeps the log short. The value equals the size of the largest job
-	// submission.
+	// lowSpaceThresholdBytes is the threshold for a nearly full store, in bytes of free space beyond the store's
+	// reserve. If the store has less space than this, the leader keeps the log short. The value equals the size of the
+	// largest job submission.
 	lowSpaceThresholdBytes = 64 << 20
 )
 
@@ -27,12 +27,12 @@ const (
 type orderExecutor struct {
 	store  store.Store
 	logger *slog.Logger
-	// needsTLSMarker means that tlsMarkerObject must be created before the next entry. It needs no lock: only the method
-	// create uses it, and entries are created one at a time.
+	// needsTLSMarker means that tlsMarkerObject must be created before the next entry. It needs no lock: only
+	// createEntry uses it, and entries are created one at a time.
 	needsTLSMarker bool
 }
 
-// executeOrder carries out an order and returns its answer, or nil if it has none.
+// executeOrder carries out an order and returns its result, or nil if it has none.
 func (e *orderExecutor) executeOrder(ctx context.Context, o consensus.Order) consensus.StoreResult {
 	timeout := entryTimeout
 	switch o.(type) {
@@ -41,9 +41,11 @@ func (e *orderExecutor) executeOrder(ctx context.Context, o consensus.Order) con
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+
 	switch o := o.(type) {
 	case consensus.CreateEntry:
-		return e.createEntry(ctx, o)
+		err := e.createEntry(ctx, o)
+		return consensus.EntryCreated{Err: err, IsStoreNearlyFull: store.Spare(e.store) < lowSpaceThresholdBytes}
 	case consensus.FetchEntries:
 		entries, err := e.fetchEntries(ctx, o)
 		return consensus.EntriesFetched{Entries: entries, Err: err}
@@ -57,20 +59,20 @@ func (e *orderExecutor) executeOrder(ctx context.Context, o consensus.Order) con
 		snapshot := o.BuildSnapshot()
 		return snapshot.SaveResult(e.saveSnapshot(ctx, snapshot))
 	case consensus.CompactLog:
-		err := store.DeleteIf(ctx, e.store, consensus.ObjectPrefix, func(object store.Object) bool { return o.ShouldDelete(object.Name) })
-		e.warnOnError(ctx, "can't delete obsolete log objects after a snapshot", err) // the next sweep tries again
+		isObsolete := func(object store.Object) bool { return o.ShouldDelete(object.Name) }
+		err := store.DeleteIf(ctx, e.store, consensus.ObjectPrefix, isObsolete)
+		e.warnOnError(ctx, "can't delete obsolete log objects after a snapshot", err) // the next compaction tries again
 		return nil
 	}
 	panic(fmt.Sprintf("log: unknown order %T", o))
 }
 
-// createEntry writes an entry.
-func (e *orderExecutor) createEntry(ctx context.Context, o consensus.CreateEntry) consensus.EntryCreated {
-	err := e.ensureTLSMarker(ctx)
-	if err == nil {
-		err = e.store.Create(ctx, o.Number.ObjectName(), bytes.NewReader(o.Data))
+// createEntry writes an entry, unless its number is taken.
+func (e *orderExecutor) createEntry(ctx context.Context, o consensus.CreateEntry) error {
+	if err := e.ensureTLSMarker(ctx); err != nil {
+		return err
 	}
-	return consensus.EntryCreated{Err: err, IsStoreNearlyFull: store.Spare(e.store) < lowSpaceThresholdBytes}
+	return e.store.Create(ctx, o.Number.ObjectName(), bytes.NewReader(o.Data))
 }
 
 func (e *orderExecutor) warnOnError(ctx context.Context, message string, err error) {
@@ -85,18 +87,20 @@ func (e *orderExecutor) fetchEntries(ctx context.Context, o consensus.FetchEntri
 	for i := range names {
 		names[i] = (o.From + consensus.EntryNumber(i)).ObjectName()
 	}
+
 	entries, errs := e.readEntriesConcurrently(ctx, names)
 	for i, err := range errs {
 		if errors.Is(err, store.ErrMissing) {
 			return entries[:i], nil
-		} else if err != nil {
+		}
+		if err != nil {
 			return nil, err
 		}
 	}
 	return entries, nil
 }
 
-// readEntriesConcurrently reads entries concurrently. An oversized entry is cut off, and so fails its checksum.
+// readEntriesConcurrently reads entries concurrently. An oversized entry is truncated, and so fails its checksum.
 func (e *orderExecutor) readEntriesConcurrently(ctx context.Context, names []string) ([][]byte, []error) {
 	entries := make([][]byte, len(names))
 	errs := make([]error, len(names))
@@ -108,9 +112,11 @@ func (e *orderExecutor) readEntriesConcurrently(ctx context.Context, names []str
 	return entries, errs
 }
 
-// listLog lists the first entry after o.After, and then the snapshots. This order ensures that, if an entry was
+// listLog lists the first entry after o.AfterEntry, and then the snapshots. This order ensures that, if an entry was
 // deleted, the snapshot that replaces it is in the result.
-func (e *orderExecutor) listLog(ctx context.Context, o consensus.ListLog) (next consensus.EntryNumber, snapshots []consensus.SnapshotRef, err error) {
+func (e *orderExecutor) listLog(
+	ctx context.Context, o consensus.ListLog,
+) (next consensus.EntryNumber, snapshots []consensus.SnapshotRef, err error) {
 	for object, err := range e.store.List(ctx, consensus.ObjectPrefix, o.AfterEntry.ObjectName()) {
 		if err != nil {
 			return 0, nil, err
@@ -120,7 +126,8 @@ func (e *orderExecutor) listLog(ctx context.Context, o consensus.ListLog) (next 
 			break
 		}
 	}
-	// The listing shows a gap. Read the first entry directly, because a listing can miss an entry that is created
+
+	// If the listing shows a gap, read the first entry directly, because a listing can miss an entry that is created
 	// while it runs.
 	if first := o.AfterEntry + 1; next > first {
 		_, err := store.ReadAll(ctx, e.store, first.ObjectName(), 0, 0)
@@ -130,6 +137,7 @@ func (e *orderExecutor) listLog(ctx context.Context, o consensus.ListLog) (next 
 			return 0, nil, err
 		}
 	}
+
 	for object, err := range e.store.List(ctx, consensus.SnapshotPrefix, "") {
 		if err != nil {
 			return 0, nil, err

@@ -11,9 +11,8 @@ import (
 )
 
 // tlsMarkerObject is the name of an empty object that marks a log as belonging to a cluster with certificates. The
-// object is stored next to the entries, so every backup includes it, and even a full store has room for it. The
-// mark can't be a fact in the log, because a coordinator must check it before listening, even if the log is
-// damaged.
+// object is stored next to the entries, so every backup includes it, and even a full store has room for it. The marker
+// can't be a fact in the log, because a coordinator must check it before listening, even if the log is damaged.
 const tlsMarkerObject = consensus.ObjectPrefix + "secured"
 
 // RequiresTLS reports whether a coordinator with certificates has written to the log in a store.
@@ -32,7 +31,9 @@ func (e *orderExecutor) ensureTLSMarker(ctx context.Context) error {
 	if !e.needsTLSMarker {
 		return nil
 	}
-	if err := e.store.Create(ctx, tlsMarkerObject, strings.NewReader("")); err != nil && !errors.Is(err, store.ErrExists) {
+
+	err := e.store.Create(ctx, tlsMarkerObject, strings.NewReader(""))
+	if err != nil && !errors.Is(err, store.ErrExists) {
 		return err
 	}
 	e.needsTLSMarker = false

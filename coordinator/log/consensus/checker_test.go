@@ -22,8 +22,8 @@ type checker struct {
 	violation             string
 }
 
-// coverageCounts tallies interesting events. Each kind of event must occur with at least one seed, or else the simulation
-// proves little.
+// coverageCounts tallies interesting events. Each kind of event must occur with at least one seed, or else the
+// simulation proves little.
 type coverageCounts struct{ leaders, deposed, staleEntries, deleted, restored, damaged int }
 
 func (c *checker) fail(format string, args ...any) {

@@ -16,7 +16,7 @@ type Cursor struct {
 	TermStartEntries []EntryNumber // the number of the first entry of each term
 }
 
-// Advance advances the place by one entry. It returns an error if the entry is not a valid successor of the last
+// Advance moves the cursor to the next entry. It returns an error if the entry is not a valid successor of the last
 // entry.
 func (c *Cursor) Advance(e *Entry) error {
 	beginsTerm := e.Kind == KindTermStart
@@ -32,6 +32,7 @@ func (c *Cursor) Advance(e *Entry) error {
 	case !beginsTerm && e.HistoryChecksum != c.HistoryChecksum:
 		return fmt.Errorf("it does not match the preceding entries")
 	}
+
 	if beginsTerm {
 		c.LogName = LogName(e.Facts[0])
 		c.Term = e.Term
@@ -42,9 +43,10 @@ func (c *Cursor) Advance(e *Entry) error {
 	return nil
 }
 
-// advanceUnchecked advances the place by one entry, without checking that entry.
+// advanceUnchecked moves the cursor to the next entry, without checking that entry.
 func (c *Cursor) advanceUnchecked(n EntryNumber, entryChecksum Checksum) {
-	c.Number, c.HistoryChecksum = n, c.HistoryChecksum.chain(entryChecksum)
+	c.Number = n
+	c.HistoryChecksum = c.HistoryChecksum.chain(entryChecksum)
 }
 
 const (

@@ -6,6 +6,15 @@ import (
 	"fmt"
 )
 
+// This file defines the stored format of an entry. Its fields appear in this order, with their sizes in bytes:
+//
+//	"mlog" (4) | format (1) | kind (1) | log name (16) | number (8) | term (8) | writer's nonce (16)
+//	history checksum (16) | length of the writer's address (1) | the address
+//	for each fact: its length (uvarint) | the fact
+//	checksum of all preceding bytes (16)
+//
+// The leader builds an entry as a draftEntry, and readers decode it into an Entry.
+
 type (
 	// EntryNumber counts entries; the first is 1.
 	EntryNumber uint64
@@ -15,7 +24,7 @@ type (
 	LogName [16]byte
 	// ProcessNonce is a random ID that identifies one process of a coordinator, from its start to its exit.
 	ProcessNonce [16]byte
-	// Checksum is a checksum. It covers either one object, or all entries up to a given entry.
+	// Checksum is a truncated SHA-256 hash. It covers either one object, or all entries up to a given entry.
 	Checksum [16]byte
 )
 
@@ -25,7 +34,7 @@ func (n LogName) String() string { return fmt.Sprintf("%x", n[:]) }
 const (
 	// MaxFactBytes is the size of the longest fact, in bytes.
 	MaxFactBytes = 4 << 20
-	// MaxWriterAddressBytes is the length of the longest name of a writer, in bytes.
+	// MaxWriterAddressBytes is the length of the longest address of a writer, in bytes.
 	MaxWriterAddressBytes = 255
 	// MaxEntryBytes is an upper bound for the size of an entry, in bytes. Buckets accept an object of this size in a
 	// single request. That matters because some buckets honour "create if absent" only for single-request uploads.
@@ -49,8 +58,8 @@ type Entry struct {
 	Term          Term
 	WriterAddress string
 	WriterNonce   ProcessNonce
-	// HistoryChecksum is the checksum of all earlier entries. It is zero in a KindTermStart entry, because a new leader may not
-	// know that checksum yet.
+	// HistoryChecksum is the checksum of all earlier entries. It is zero in a KindTermStart entry, because a new leader
+	// may not know that checksum yet.
 	HistoryChecksum Checksum
 	Facts           [][]byte
 
@@ -66,7 +75,7 @@ const oldestReadableFormat = 3
 
 const (
 	entryMagic       = "mlog"
-	fixedHeaderBytes = len(entryMagic) + 1 + 1 + 16 + 8 + 8 + 16 + 16 + 1
+	fixedHeaderBytes = len(entryMagic) + 1 + 1 + 16 + 8 + 8 + 16 + 16 + 1 // the fields before the writer's address
 )
 
 var (
@@ -106,18 +115,21 @@ func DecodeEntry(data []byte) (*Entry, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	e := &Entry{checksum: Checksum(data[len(data)-len(Checksum{}):])}
-	e.Kind = EntryKind(d.readBytes(1)[0])
-	copy(e.LogName[:], d.readBytes(16))
+	e.Kind = EntryKind(d.readByte())
+	copy(e.LogName[:], d.readBytes(idBytes))
 	e.Number = EntryNumber(d.readUint64())
 	e.Term = Term(d.readUint64())
-	copy(e.WriterNonce[:], d.readBytes(16))
-	copy(e.HistoryChecksum[:], d.readBytes(16))
+	copy(e.WriterNonce[:], d.readBytes(idBytes))
+	copy(e.HistoryChecksum[:], d.readBytes(idBytes))
 	e.WriterAddress = d.readString()
 	for len(d.remaining) > 0 && !d.isTruncated {
 		e.Facts = append(e.Facts, d.readBytes(int(d.readUvarint())))
 	}
-	if d.isTruncated || e.Kind > KindTermStart || e.Kind == KindTermStart && !e.containsOnlyLogName() {
+
+	hasValidKind := e.Kind < KindTermStart || e.Kind == KindTermStart && e.containsOnlyLogName()
+	if d.isTruncated || !hasValidKind {
 		return nil, errLengthMismatch
 	}
 	return e, nil
@@ -133,13 +145,16 @@ type draftEntry struct {
 	number          EntryNumber
 	data            []byte
 	checksum        Checksum
-	isSnapshotPoint bool          // it takes no more facts
+	isSnapshotPoint bool          // a snapshot follows this entry, so it accepts no more facts
 	encodeState     func() []byte // if set, encodes the snapshot to save after this entry
 }
 
+// initialDraftCapacity is how many bytes of facts a new draft can hold before it must grow.
+const initialDraftCapacity = 512
+
 func newDraftEntry(n EntryNumber, writer string) *draftEntry {
 	headerBytes := fixedHeaderBytes + len(writer)
-	return &draftEntry{number: n, data: make([]byte, headerBytes, headerBytes+512)}
+	return &draftEntry{number: n, data: make([]byte, headerBytes, headerBytes+initialDraftCapacity)}
 }
 
 func (d *draftEntry) appendFact(fact []byte) {
@@ -156,7 +171,7 @@ func (d *draftEntry) hasCapacityFor(size int) bool {
 
 // seal adds the header and the checksum.
 func (d *draftEntry) seal(header *Entry) {
-	header.appendHeader(d.data[:0])
+	header.appendHeader(d.data[:0]) // overwrites the reserved bytes in place
 	d.checksum = computeChecksum(d.data)
 	d.data = append(d.data, d.checksum[:]...)
 }

@@ -6,9 +6,20 @@ import (
 	"slices"
 )
 
+// This file reads the log into the replica, which is the caller's copy of the ledger's state. A follower goes through
+// these phases:
+//
+//  1. phaseFindingSnapshot lists the snapshots, and phaseLoadingSnapshot restores the newest intact one.
+//  2. phaseFollowing fetches the later entries and applies them, until the next entry is missing.
+//  3. phaseConfirmingLogEnd lists the store to find out why. If the entry is not written yet, the machine polls for it
+//     or campaigns. If it was compacted, the machine restores a newer snapshot. If it is lost, that is damage.
+//
+// To restart means to discard the replica and return to step 1. An invalid object is only a suspect at first, and is
+// reported as damaged if it is still invalid when it is read again.
+
 const (
 	emptyPollsPerListing = 12 // a follower lists the store after this many polls without a new entry
-	maxSnapshotPoints    = 8
+	maxSnapshotPoints    = 8  // how many recent snapshot points a follower remembers
 )
 
 // followerState is a machine's state while it follows the log.
@@ -18,8 +29,8 @@ type followerState struct {
 	emptyPollCount    int           // how often the next entry was missing
 	snapshotToLoad    SnapshotRef   // the snapshot that is being read
 	snapshotPoints    []SnapshotRef // this replica's checksums at recent entries that may have a snapshot
-	// ownTermStartEntry is the number of the entry that began this machine's own term. The machine starts to lead once it has
-	// read up to that entry.
+	// ownTermStartEntry is the number of the entry that began this machine's own term. The machine starts to lead once
+	// it has read up to that entry.
 	ownTermStartEntry EntryNumber
 	damageState       // unlike the other fields, this survives a restart
 
@@ -30,7 +41,7 @@ type followerState struct {
 // damageState is what a machine knows about objects that it could not use.
 type damageState struct {
 	suspectEntry     EntryNumber   // the entry that caused the last restart
-	blockedEntry     EntryNumber   // the entry at which Damaged was reported; 0 if there is none
+	blockedEntry     EntryNumber   // the entry at which LogDamaged was reported; 0 if there is none
 	suspectSnapshot  SnapshotRef   // the last snapshot that seemed damaged, and is read a second time
 	corruptSnapshots []SnapshotRef // snapshots that were damaged in both reads
 }
@@ -52,6 +63,7 @@ func (m *Machine) handleLogListed(listing LogListed) {
 		return
 	}
 	m.recordStoreSuccess()
+
 	switch m.phase {
 	case phaseFindingSnapshot:
 		m.startRestore(listing.Snapshots)
@@ -67,7 +79,7 @@ func (m *Machine) startRestore(snapshots []SnapshotRef) {
 	m.follower.snapshotToLoad = m.newestUsableSnapshot(snapshots)
 	m.phase = phaseLoadingSnapshot
 	if m.follower.snapshotToLoad == (SnapshotRef{}) {
-		m.restoreSnapshot(&Snapshot{})
+		m.restoreSnapshot(&Snapshot{}) // start from an empty state
 	}
 }
 
@@ -95,17 +107,20 @@ func (m *Machine) handleSnapshotLoaded(result SnapshotLoaded) {
 		return
 	}
 	m.recordStoreSuccess()
+
+	f := &m.follower
 	s, err := DecodeSnapshot(result.Data)
-	if err == nil && s.SnapshotRef() != m.follower.snapshotToLoad {
+	if err == nil && s.SnapshotRef() != f.snapshotToLoad {
 		err = fmt.Errorf("it holds %s", s.SnapshotRef().ObjectName())
 	}
-	switch f := &m.follower; {
+
+	switch {
 	case err == nil:
 		m.restoreSnapshot(s)
 	case f.suspectSnapshot != f.snapshotToLoad: // read the snapshot once more, in case it was corrupted in transit
 		f.suspectSnapshot = f.snapshotToLoad
 	default:
-		m.notify(DamagedSnapshotSkipped{fmt.Errorf("%s: %w", f.snapshotToLoad.ObjectName(), err)})
+		m.notify(DamagedSnapshotSkipped{Err: fmt.Errorf("%s: %w", f.snapshotToLoad.ObjectName(), err)})
 		f.corruptSnapshots = append(f.corruptSnapshots, f.snapshotToLoad)
 		m.phase = phaseFindingSnapshot
 	}
@@ -119,15 +134,16 @@ func (m *Machine) restoreSnapshot(s *Snapshot) {
 	m.follower.snapshotPoints = nil
 	m.follower.leaderSilence = 0
 	m.compaction = compactionState{lastSnapshot: s.SnapshotRef(), snapshotStateBytes: len(s.State)}
+
 	m.resumeIfPastDamage()
-	m.notify(StateRestored{s.State})
+	m.notify(StateRestored{State: s.State})
 	if s.Number > 0 {
 		m.follower.snapshotPoints = []SnapshotRef{s.SnapshotRef()}
-		m.notify(LeaderChanged{s.Term, s.Leader})
+		m.notify(LeaderChanged{Term: s.Term, Leader: s.Leader})
 	}
 }
 
-// applyFetchedEntries applies fetched entries.
+// applyFetchedEntries applies entries to the replica, and decides how many to fetch next.
 func (m *Machine) applyFetchedEntries(result EntriesFetched) {
 	if result.Err != nil {
 		m.backOff(result.Err)
@@ -135,6 +151,7 @@ func (m *Machine) applyFetchedEntries(result EntriesFetched) {
 	}
 	m.recordStoreSuccess()
 	m.updateLeaderSilence(len(result.Entries))
+
 	totalBytes := 0
 	for _, data := range result.Entries {
 		if err := m.applyEntry(data); err != nil {
@@ -147,10 +164,11 @@ func (m *Machine) applyFetchedEntries(result EntriesFetched) {
 		}
 		totalBytes += len(data)
 	}
+
 	switch {
 	case len(result.Entries) < m.follower.fetchWindow:
 		m.handleMissingEntry()
-	case totalBytes < MaxEntryBytes:
+	case totalBytes < MaxEntryBytes: // catching up on small entries, so read more of them at once
 		m.follower.fetchWindow = min(2*m.follower.fetchWindow, maxFetchWindow)
 	default:
 		m.follower.fetchWindow = 1
@@ -166,14 +184,16 @@ func (m *Machine) applyEntry(data []byte) error {
 	if err := m.cursor.Advance(e); err != nil {
 		return err
 	}
+
 	if len(e.Facts) > 0 { // a heartbeat is no reason to poll faster
 		m.backoffDelay = 0
 	}
 	m.resumeIfPastDamage()
 	m.compaction.recordEntry(len(data))
+
 	switch {
 	case e.Kind == KindTermStart && e.Number != m.follower.ownTermStartEntry:
-		m.notify(LeaderChanged{e.Term, e.WriterAddress})
+		m.notify(LeaderChanged{Term: e.Term, Leader: e.WriterAddress})
 	case e.Kind == KindSnapshotPoint:
 		m.recordSnapshotPoint()
 	}
@@ -183,8 +203,8 @@ func (m *Machine) applyEntry(data []byte) error {
 	return nil
 }
 
-// recordSnapshotPoint records this replica's checksum at an entry that may have a snapshot. A snapshot's name contains a checksum
-// too, so a later comparison shows whether this replica has diverged.
+// recordSnapshotPoint records this replica's checksum at an entry that may have a snapshot. A snapshot's name contains
+// a checksum too, so a later comparison shows whether this replica has diverged.
 func (m *Machine) recordSnapshotPoint() {
 	f := &m.follower
 	f.snapshotPoints = append(f.snapshotPoints, m.cursor.SnapshotRef())
@@ -193,10 +213,9 @@ func (m *Machine) recordSnapshotPoint() {
 	m.compaction.entriesSinceSnapshot = 0
 }
 
-// handleInvalidEntry handles an entry that is not a valid successor of the previous entry. The first time, doubt restarts the
-// replica, because the replica itself may be wrong: after a long pause, it may have read an entry that a stale
-// leader wrote in place of a deleted entry. If the same entry fails again after the restart, doubt reports it as
-// damaged.
+// handleInvalidEntry handles an entry that is not a valid successor of the previous entry. The first time, it restarts
+// the replica, because the replica itself may be wrong: after a long pause, it may have read an entry that a stale
+// leader wrote in place of a deleted entry. If the same entry fails again after the restart, it is reported as damaged.
 func (m *Machine) handleInvalidEntry(err error) {
 	n := m.cursor.Number + 1
 	if m.follower.suspectEntry != n {
@@ -208,17 +227,17 @@ func (m *Machine) handleInvalidEntry(err error) {
 	m.blockOnDamage(n.ObjectName(), err)
 }
 
-// blockOnDamage pauses the machine because a damaged or missing object keeps it from reaching the next entry. It reports
-// the damage only once.
+// blockOnDamage pauses the machine because a damaged or missing object keeps it from reaching the next entry. It
+// reports the damage only once.
 func (m *Machine) blockOnDamage(object string, err error) {
 	if n := m.cursor.Number + 1; m.follower.blockedEntry != n {
 		m.follower.blockedEntry = n
-		m.notify(LogDamaged{fmt.Errorf("%s: %w", object, err)})
+		m.notify(LogDamaged{Err: fmt.Errorf("%s: %w", object, err)})
 	}
 	m.backOff(err)
 }
 
-// resumeIfPastDamage emits Resumed once the machine has got past the damaged entry that blocked it.
+// resumeIfPastDamage emits LogResumed once the machine has got past the damaged entry that blocked it.
 func (m *Machine) resumeIfPastDamage() {
 	if f := &m.follower; f.blockedEntry != 0 && m.cursor.Number >= f.blockedEntry {
 		f.blockedEntry = 0
@@ -226,16 +245,18 @@ func (m *Machine) resumeIfPastDamage() {
 	}
 }
 
-// handleMissingEntry handles the case that the next entry is missing. Either the entry is not written yet, or it was deleted
-// after a snapshot, or it is lost.
+// handleMissingEntry handles the case that the next entry is missing. Either the entry is not written yet, or it was
+// deleted after a snapshot, or it is lost.
 func (m *Machine) handleMissingEntry() {
 	f := &m.follower
 	f.fetchWindow = 1
 	f.emptyPollCount++
+
 	// This machine has begun a term, but the entries before that term were deleted. So it can't lead.
 	if f.ownTermStartEntry != 0 {
 		m.stepDown()
 	}
+
 	if !f.isLogEndConfirmed || f.emptyPollCount%emptyPollsPerListing == 0 {
 		m.phase = phaseConfirmingLogEnd
 		return
@@ -245,35 +266,38 @@ func (m *Machine) handleMissingEntry() {
 
 // diagnoseMissingEntry finds out why the next entry is missing.
 func (m *Machine) diagnoseMissingEntry(listing LogListed) {
-	n := m.cursor.Number + 1
+	missing := m.cursor.Number + 1
+	isLogEnd := listing.NextEntry == 0
 	m.phase = phaseFollowing
-	m.follower.isLogEndConfirmed = listing.NextEntry == 0
-	switch last := listing.newestSnapshot(); {
-	case m.newestUsableSnapshot(listing.Snapshots).Number >= n:
+	m.follower.isLogEndConfirmed = isLogEnd
+
+	switch newest := listing.newestSnapshot(); {
+	case m.newestUsableSnapshot(listing.Snapshots).Number >= missing: // an intact snapshot covers the entry
 		m.startRestore(listing.Snapshots)
-	case last.Number >= n && listing.NextEntry != n:
+	case newest.Number >= missing && listing.NextEntry != missing: // only a damaged snapshot covers it
 		m.follower.isLogEndConfirmed = false
-		m.blockOnDamage(last.ObjectName(), errLastSnapshotDamaged)
-	case listing.NextEntry == 0:
+		m.blockOnDamage(newest.ObjectName(), errLastSnapshotDamaged)
+	case isLogEnd:
 		m.campaignOrWait()
-	case listing.NextEntry > n:
-		m.blockOnDamage(n.ObjectName(), errEntryMissing)
-	default: // the entry was written in the meantime, so read it after a short pause
-		m.backOff(nil)
+	case listing.NextEntry > missing:
+		m.blockOnDamage(missing.ObjectName(), errEntryMissing)
+	default: // the entry was written in the meantime
+		m.delayNextPoll()
 	}
 }
 
-// campaignOrWait is called when the machine has read to the end of the log. If the machine wants to lead and the wanted term
-// has not begun yet, stay starts a campaign. Otherwise the machine waits for the next entry.
+// campaignOrWait is called when the machine has read to the end of the log. If the machine wants to lead and the wanted
+// term has not begun yet, it starts a campaign. Otherwise the machine waits for the next entry.
 func (m *Machine) campaignOrWait() {
 	isTermTaken := m.wantedTerm != 0 && m.cursor.Term >= m.wantedTerm
 	isChallengeOutdated := m.lastEntryAtChallenge != 0 && m.cursor.Number != m.lastEntryAtChallenge
 	if m.wantsLeadership && (isTermTaken || isChallengeOutdated) {
 		m.stepDown()
 	}
+
 	if m.wantsLeadership {
 		m.startCampaign()
 		return
 	}
-	m.backOff(nil)
+	m.delayNextPoll()
 }

@@ -2,8 +2,13 @@ package consensus
 
 import "time"
 
-// HeartbeatInterval is how long an idle leader waits before it writes a heartbeat. It counts from the end of the previous
-// write. On a slow store, an isolated leader would otherwise write without a gap, and win every race against a standby.
+// A heartbeat is an empty entry, which shows a standby that the leader is alive even if the network between them has
+// failed. This file decides when the leader writes one, and measures how long a follower has seen no entry. Package
+// election turns heartbeats on, and judges the silence.
+
+// HeartbeatInterval is how long an idle leader waits before it writes a heartbeat. It counts from the end of the
+// previous write. On a slow store, an isolated leader would otherwise write without a gap, and win every race against a
+// standby.
 const HeartbeatInterval = 500 * time.Millisecond
 
 // SetHeartbeats specifies whether the leader writes empty entries while it is idle. Each term begins without them.
@@ -22,8 +27,9 @@ func (m *Machine) nextHeartbeatAt() (Time, bool) {
 // LeaderSilence returns how long a follower has watched the log without finding a new entry.
 func (m *Machine) LeaderSilence() time.Duration { return m.follower.leaderSilence }
 
-// updateLeaderSilence is called after each successful read of the log. Only such reads prove silence, so a long gap between
-// two of them counts as a single interval. If the store was away for everybody, the leader thus has time to write again.
+// updateLeaderSilence is called after each successful read of the log. Only such reads prove silence, so a long gap
+// between two of them counts as a single interval. If the store was unavailable to everybody, the leader thus has time
+// to write again.
 func (m *Machine) updateLeaderSilence(newEntries int) {
 	f := &m.follower
 	f.leaderSilence += min(m.now-f.lastReadAt, HeartbeatInterval)
@@ -34,8 +40,8 @@ func (m *Machine) updateLeaderSilence(newEntries int) {
 	}
 }
 
-// ChallengeLeader is like Lead for the next term, but gives up with Deposed if the log has an entry that this machine has
-// not read yet. The caller can then judge the leader again.
+// ChallengeLeader is like RequestLeadership for the next term, but gives up with Deposed if the log has an entry that
+// this machine has not read yet. The caller can then judge the leader again.
 func (m *Machine) ChallengeLeader() {
 	m.RequestLeadership(m.cursor.Term + 1)
 	m.lastEntryAtChallenge = m.cursor.Number

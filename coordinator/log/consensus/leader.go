@@ -7,6 +7,16 @@ import (
 	"slices"
 )
 
+// This file writes the log. To become the leader, a machine that has read to the log's end takes three steps:
+//
+//  1. startCampaign writes the entry that begins its term.
+//  2. verifyTermStart checks that this entry is part of the log's real history.
+//  3. becomeLeader runs once the replica has caught up to that entry.
+//
+// The leader collects facts in drafts, which are entries that are not written yet, and writes one draft at a time. A
+// write that returns an error may still have succeeded, so the machine reads the entry back. Its own bytes mean
+// success, no entry means that it must write again, and other bytes mean that it has been deposed.
+
 // maxDraftBytes is the size limit of a draft entry. It leaves room for a header and the longest fact.
 const maxDraftBytes = MaxFactBytes + 1<<10
 
@@ -22,15 +32,16 @@ type writerState struct {
 	lastWriteEndedAt  Time // when the last write ended
 }
 
-// RequestLeadership asks to become the leader in the given term, or in the next term if term is 0. A later Step returns Leading
-// on success, or Deposed if another coordinator was faster.
+// RequestLeadership asks to become the leader in the given term, or in the next term if term is 0. A later Step returns
+// BecameLeader on success, or Deposed if another coordinator was faster.
 func (m *Machine) RequestLeadership(term Term) {
-	if m.phase != phaseLeading {
-		m.wantsLeadership = true
-		m.wantedTerm = term
-		m.lastEntryAtChallenge = 0
-		m.CheckForNewEntries()
+	if m.phase == phaseLeading {
+		return
 	}
+	m.wantsLeadership = true
+	m.wantedTerm = term
+	m.lastEntryAtChallenge = 0
+	m.CheckForNewEntries()
 }
 
 // Append adds facts to the next entry. It keeps the facts together in one entry if they fit. If the machine is not
@@ -40,10 +51,12 @@ func (m *Machine) Append(facts ...[]byte) {
 		return
 	}
 	m.compaction.snapshotsSinceLastFact = 0
+
 	totalBytes := 0
 	for _, f := range facts {
 		totalBytes += maxEncodedBytes(f)
 	}
+
 	d := m.ensureDraft(totalBytes)
 	for _, f := range facts {
 		if len(f) > MaxFactBytes {
@@ -56,11 +69,11 @@ func (m *Machine) Append(facts ...[]byte) {
 	}
 }
 
-// Barrier returns a mark, which is an entry number to wait for. A Durable event for that mark proves two things:
+// Barrier returns the number of an entry to wait for. EntryDurable for that entry proves two things:
 // all facts appended before the call are in the log, and this machine was still the leader after the call.
 func (m *Machine) Barrier() EntryNumber {
 	if m.phase != phaseLeading {
-		return math.MaxUint64 // a mark that is never reached
+		return math.MaxUint64 // an entry that never becomes durable
 	}
 	return m.ensureDraft(0).number
 }
@@ -72,6 +85,7 @@ func (m *Machine) RequestSnapshot(encodeState func() []byte) {
 	if m.phase != phaseLeading || m.compaction.isSnapshotPending {
 		return
 	}
+
 	d := m.ensureDraft(0)
 	d.encodeState = encodeState
 	d.isSnapshotPoint = true
@@ -98,6 +112,7 @@ func (m *Machine) startCampaign() {
 	if m.config.RenameLog || m.cursor.Number == 0 {
 		name = m.config.NewLogName
 	}
+
 	d := newDraftEntry(m.cursor.Number+1, m.config.WriterAddress)
 	d.appendFact(name[:])
 	d.seal(m.buildEntryHeader(d, KindTermStart, max(m.wantedTerm, m.cursor.Term+1)))
@@ -105,12 +120,19 @@ func (m *Machine) startCampaign() {
 	m.phase = phaseCampaigning
 }
 
-func (m *Machine) buildEntryHeader(d *draftEntry, k EntryKind, t Term) *Entry {
-	return &Entry{Kind: k, LogName: m.cursor.LogName, Number: d.number, Term: t, WriterAddress: m.config.WriterAddress, WriterNonce: m.config.Nonce}
+func (m *Machine) buildEntryHeader(d *draftEntry, kind EntryKind, term Term) *Entry {
+	return &Entry{
+		Kind:          kind,
+		LogName:       m.cursor.LogName,
+		Number:        d.number,
+		Term:          term,
+		WriterAddress: m.config.WriterAddress,
+		WriterNonce:   m.config.Nonce,
+	}
 }
 
-// issueWriteOrder issues the next order for the current draft. The order creates the entry, or reads it back if the result
-// of the last write is unknown.
+// issueWriteOrder issues the next order for the current draft. The order creates the entry, or reads it back if the
+// result of the last write is unknown.
 func (m *Machine) issueWriteOrder() {
 	w := &m.writer
 	if at, ok := m.nextHeartbeatAt(); ok && m.now >= at {
@@ -122,12 +144,13 @@ func (m *Machine) issueWriteOrder() {
 		w.queuedDrafts = slices.Delete(w.queuedDrafts, 0, 1)
 		m.sealDraft(w.inFlightDraft)
 	}
+
 	switch {
-	case w.inFlightDraft == nil:
+	case w.inFlightDraft == nil: // nothing to write
 	case w.needsReadBack:
-		m.issueOrder(FetchEntries{w.inFlightDraft.number, 1})
+		m.issueOrder(FetchEntries{From: w.inFlightDraft.number, Count: 1})
 	default:
-		m.issueOrder(CreateEntry{w.inFlightDraft.number, w.inFlightDraft.data})
+		m.issueOrder(CreateEntry{Number: w.inFlightDraft.number, Data: w.inFlightDraft.data})
 	}
 }
 
@@ -151,8 +174,8 @@ func (m *Machine) handleEntryCreated(result EntryCreated) {
 	m.writer.needsReadBack = true
 }
 
-// handleReadBack handles an entry that was read back after a write with an unknown result. It compares the bytes to find
-// out whether this machine or another coordinator wrote the entry.
+// handleReadBack handles an entry that was read back after a write with an unknown result. It compares the bytes to
+// find out whether this machine or another coordinator wrote the entry.
 func (m *Machine) handleReadBack(result EntriesFetched) {
 	m.writer.needsReadBack = false
 	switch {
@@ -173,19 +196,22 @@ func (m *Machine) handleWriteSucceeded() {
 		m.phase = phaseVerifyingTerm
 		return
 	}
+
 	d := m.writer.inFlightDraft
 	m.writer.inFlightDraft = nil
 	m.writer.lastWriteEndedAt = m.now
 	m.cursor.advanceUnchecked(d.number, d.checksum)
 	m.compaction.recordEntry(len(d.data))
 	m.compaction.recordWriteLatency(m.now - m.writer.writeStartedAt)
+
 	m.notify(EntryDurable{d.number})
 	if d.isSnapshotPoint {
 		m.orderSnapshotSave(d.encodeState)
 	}
 }
 
-// handleWriteConflict is called when another coordinator has written an entry under the number that this machine tried to use.
+// handleWriteConflict is called when another coordinator has written an entry under the number that this machine tried
+// to use.
 func (m *Machine) handleWriteConflict() {
 	m.recordStoreSuccess()
 	wasCandidate := m.phase == phaseCampaigning
@@ -208,36 +234,36 @@ func (m *Machine) stepDown() {
 	m.compaction.isSnapshotPending = false
 }
 
-// verifyTermStart checks that the entry that began this machine's term is part of the log's real history. A machine that
-// was paused may have written that entry in place of a deleted entry. A later snapshot reveals this, and the
-// machine then gives up. If the entry is valid but the replica has diverged, the machine restores the newest
-// snapshot and leads from there.
+// verifyTermStart checks that the entry that began this machine's term is part of the log's real history. A machine
+// that was paused may have written that entry in place of a deleted entry. A later snapshot reveals this, and the
+// machine then gives up. If the entry is valid but the replica has diverged, the machine restores the newest snapshot
+// and leads from there.
 func (m *Machine) verifyTermStart(listing LogListed) {
 	own := m.writer.inFlightDraft
 	newest := listing.newestSnapshot()
 	switch {
-	case newest.Number >= own.number:
+	case newest.Number >= own.number: // the entry is stale, as its number was compacted
 		m.stepDown()
 		m.restartReplica()
 	case listing.NextEntry != 0: // another coordinator has already taken over
 		m.stepDown()
 		m.phase = phaseFollowing
-	case newest == SnapshotRef{} || slices.Contains(m.follower.snapshotPoints, newest):
+	case newest == SnapshotRef{} || slices.Contains(m.follower.snapshotPoints, newest): // the histories match
 		m.compaction.lastSnapshot = m.newestUsableSnapshot(listing.Snapshots)
 		m.follower.ownTermStartEntry = own.number
 		m.applyFetchedEntries(EntriesFetched{Entries: [][]byte{own.data}})
-	default:
+	default: // the replica may have diverged from the snapshot
 		m.follower.ownTermStartEntry = own.number
 		m.startRestore(listing.Snapshots)
 	}
 }
 
-// becomeLeader makes this machine the leader. It is called once the machine has read all entries up to the first entry of
-// its own term.
+// becomeLeader makes this machine the leader. It is called once the machine has read all entries up to the first entry
+// of its own term.
 func (m *Machine) becomeLeader() {
 	m.phase = phaseLeading
 	m.wantsLeadership = false
 	m.follower.ownTermStartEntry = 0
 	m.writer = writerState{lastDraftNumber: m.cursor.Number}
-	m.notify(BecameLeader{m.cursor.LogName, m.cursor.Term})
+	m.notify(BecameLeader{LogName: m.cursor.LogName, Term: m.cursor.Term})
 }

@@ -5,7 +5,7 @@
 // Entries are numbered, and the store lets each number be created only once. The protocol builds on that:
 //   - A new leader first writes an entry that begins its term. When the old leader tries to write its next
 //     entry, it finds that the number is taken, and is deposed.
-//   - A machine writes nothing more until it knows the result of its last write. If the store's answer is lost
+//   - A machine writes nothing more until it knows the result of its last write. If the store's response is lost
 //     or is "already exists", the machine reads the entry back and compares the bytes.
 //   - Entries are deleted once a snapshot covers them, except for the first entry of each term. That entry
 //     stays, so that an old leader still finds it after a long pause, and is deposed.
@@ -31,7 +31,7 @@ import (
 type Time = time.Duration
 
 const (
-	// StoreStallTimeout is how long the store may fail before Stalled is reported.
+	// StoreStallTimeout is how long the store may fail before StoreStalled is reported.
 	StoreStallTimeout = 5 * time.Second
 
 	minBackoff     = 20 * time.Millisecond // the first pause before a retry; it doubles up to maxBackoff
@@ -44,7 +44,7 @@ type Config struct {
 	WriterAddress            string       // this coordinator's address; at most MaxWriterAddressBytes bytes
 	Nonce                    ProcessNonce // a random ID for this process
 	NewLogName               LogName      // a random name, used if the machine creates a new log
-	RenameLog                bool         // use the name Fresh even if the log already exists
+	RenameLog                bool         // use NewLogName even if the log already exists
 	MinBytesBetweenSnapshots int          // the minimum bytes of entries between two snapshots
 }
 
@@ -68,12 +68,12 @@ type Machine struct {
 	phase  phase
 	cursor Cursor // the last entry that was read or written
 
-	hasOrderInFlight bool          // an order is outstanding, and the machine waits for its answer
+	hasOrderInFlight bool          // an order is outstanding, and the machine waits for its result
 	nextOrderAt      Time          // the earliest time for the next order
 	backoffDelay     time.Duration // the length of the last backoff pause
 
-	// isAwaitingStore means that the machine is waiting for a successful result from the store. The field since is when
-	// that wait began.
+	// isAwaitingStore means that the machine is waiting for a successful result from the store. That wait began at
+	// storeWaitStartedAt.
 	isAwaitingStore    bool
 	storeWaitStartedAt Time
 	isStoreStalled     bool
@@ -81,8 +81,8 @@ type Machine struct {
 
 	follower             followerState
 	wantsLeadership      bool
-	wantedTerm           Term        // the term that Lead asked for; 0 means the next term
-	lastEntryAtChallenge EntryNumber // the last entry that was read before Challenge; 0 after Lead
+	wantedTerm           Term        // the term that RequestLeadership specified; 0 means the next term
+	lastEntryAtChallenge EntryNumber // the last entry that was read before ChallengeLeader; otherwise 0
 	writer               writerState
 	compaction           compactionState
 
@@ -93,25 +93,31 @@ type Machine struct {
 // New returns a machine that begins to read the log.
 func New(c Config) *Machine { return &Machine{config: c} }
 
-// Step advances the machine. The argument a is the store's answer to an order, or nil if only time has passed.
-// Step returns new orders for the store, and events for the caller. Both slices are valid until the next step.
+// Step advances the machine. Pass the result of an earlier order, or nil if only time has passed.
+// Step returns new orders for the store, and notifications for the caller. Both slices are valid until the next step.
 func (m *Machine) Step(now Time, result StoreResult) ([]Order, []Notification) {
 	m.now = max(m.now, now)
 	m.orders = m.orders[:0]
 	m.notifications = m.notifications[:0]
+
 	m.handleStoreResult(result)
 	m.reportStallIfOverdue()
 	m.issueNextOrder()
 	return m.orders, m.notifications
 }
 
-// handleStoreResult handles an answer.
+// handleStoreResult passes the result of an order, if there is one, to its handler.
 func (m *Machine) handleStoreResult(result StoreResult) {
-	if s, ok := result.(SnapshotSaved); ok {
-		m.handleSnapshotSaved(s)
+	// A snapshot is saved in the background, so it doesn't count as the order in flight.
+	if saved, ok := result.(SnapshotSaved); ok {
+		m.handleSnapshotSaved(saved)
 		return
 	}
-	m.hasOrderInFlight = m.hasOrderInFlight && result == nil
+	if result == nil {
+		return
+	}
+
+	m.hasOrderInFlight = false
 	switch result := result.(type) {
 	case EntryCreated:
 		m.handleEntryCreated(result)
@@ -133,15 +139,16 @@ func (m *Machine) issueNextOrder() {
 	if m.hasOrderInFlight || m.now < m.nextOrderAt {
 		return
 	}
+
 	switch m.phase {
 	case phaseFindingSnapshot, phaseConfirmingLogEnd:
-		m.issueOrder(ListLog{m.cursor.Number})
+		m.issueOrder(ListLog{AfterEntry: m.cursor.Number})
 	case phaseVerifyingTerm:
-		m.issueOrder(ListLog{m.writer.inFlightDraft.number})
+		m.issueOrder(ListLog{AfterEntry: m.writer.inFlightDraft.number})
 	case phaseLoadingSnapshot:
-		m.issueOrder(LoadSnapshot{m.follower.snapshotToLoad})
+		m.issueOrder(LoadSnapshot{Snapshot: m.follower.snapshotToLoad})
 	case phaseFollowing:
-		m.issueOrder(FetchEntries{m.cursor.Number + 1, m.follower.fetchWindow})
+		m.issueOrder(FetchEntries{From: m.cursor.Number + 1, Count: m.follower.fetchWindow})
 	case phaseCampaigning, phaseLeading:
 		m.issueWriteOrder()
 	}
@@ -158,16 +165,19 @@ func (m *Machine) issueOrder(o Order) {
 
 func (m *Machine) notify(n Notification) { m.notifications = append(m.notifications, n) }
 
-// reportStallIfOverdue reports Stalled when a result from the store has been outstanding for too long.
+// reportStallIfOverdue reports StoreStalled when a result from the store has been outstanding for too long.
 func (m *Machine) reportStallIfOverdue() {
-	if m.isAwaitingStore && !m.isStoreStalled && m.now >= m.storeWaitStartedAt+StoreStallTimeout {
-		m.isStoreStalled = true
-		err := fmt.Errorf("the store has not completed a request for %v", StoreStallTimeout)
-		if m.lastStoreErr != nil {
-			err = fmt.Errorf("%w: %w", err, m.lastStoreErr)
-		}
-		m.notify(StoreStalled{err})
+	isOverdue := m.isAwaitingStore && m.now >= m.storeWaitStartedAt+StoreStallTimeout
+	if !isOverdue || m.isStoreStalled {
+		return
 	}
+
+	m.isStoreStalled = true
+	err := fmt.Errorf("the store has not completed a request for %v", StoreStallTimeout)
+	if m.lastStoreErr != nil {
+		err = fmt.Errorf("%w: %w", err, m.lastStoreErr)
+	}
+	m.notify(StoreStalled{Err: err})
 }
 
 // recordStoreSuccess records that the store has delivered a result.
@@ -176,7 +186,7 @@ func (m *Machine) recordStoreSuccess() {
 	m.lastStoreErr = nil
 	if m.isStoreStalled {
 		m.isStoreStalled = false
-		// The Resumed event below also cancels any earlier Damaged event. Reset blocked, so that remaining damage
+		// LogResumed also cancels any earlier LogDamaged. Reset blockedEntry, so that remaining damage
 		// is reported again.
 		m.follower.blockedEntry = 0
 		m.notify(LogResumed{})
@@ -189,6 +199,9 @@ func (m *Machine) backOff(err error) {
 	m.backoffDelay = min(max(2*m.backoffDelay, minBackoff), maxBackoff)
 	m.nextOrderAt = m.now + m.backoffDelay
 }
+
+// delayNextPoll backs off although the store has not failed, because there is nothing to read yet.
+func (m *Machine) delayNextPoll() { m.backOff(nil) }
 
 // CheckForNewEntries signals that another coordinator may have written. A leader checks by writing an empty
 // entry, and a follower reads at once.
@@ -205,7 +218,8 @@ func (m *Machine) Position() (LogName, EntryNumber) { return m.cursor.LogName, m
 
 // NextStepAt returns the time of the next step, or false if no timer is needed.
 func (m *Machine) NextStepAt() (Time, bool) {
-	due := Time(math.MaxInt64)
+	const never = Time(math.MaxInt64)
+	due := never
 	if !m.hasOrderInFlight && m.nextOrderAt > m.now {
 		due = m.nextOrderAt
 	}
@@ -218,5 +232,5 @@ func (m *Machine) NextStepAt() (Time, bool) {
 	if at, ok := m.nextHeartbeatAt(); ok {
 		due = min(due, at)
 	}
-	return due, due != math.MaxInt64
+	return due, due != never
 }

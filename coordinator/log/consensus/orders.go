@@ -1,33 +1,33 @@
 package consensus
 
-// Order is an operation that the caller must carry out in the store. Each order's comment names the type of its
-// answer. Only one order is outstanding at a time, except that a Save or a Sweep may run beside it.
+// Order is an operation that the caller must carry out in the store. Each order's comment names the type of its result.
+// Only one order is outstanding at a time, except that SaveSnapshot and CompactLog may run beside it.
 type Order any
 
 type (
-	// CreateEntry writes an entry if its number is free. The answer is Created.
+	// CreateEntry writes an entry if its number is free. The result is EntryCreated.
 	CreateEntry struct {
 		Number EntryNumber
 		Data   []byte
 	}
-	// FetchEntries reads Count consecutive entries. The answer is Fetched.
+	// FetchEntries reads Count consecutive entries. The result is EntriesFetched.
 	FetchEntries struct {
 		From  EntryNumber
 		Count int
 	}
-	// ListLog finds the first entry whose number is greater than After, and then lists all snapshots. The answer is
-	// Looked. The order of these two steps matters: an entry is deleted only after its snapshot is written, so the
-	// listing then has the snapshot for any deleted entry.
+	// ListLog finds the first entry whose number is greater than AfterEntry, and then lists all snapshots. The result
+	// is LogListed. The order of these two steps matters: an entry is deleted only after its snapshot is written, so
+	// the listing then has the snapshot for any deleted entry.
 	ListLog struct{ AfterEntry EntryNumber }
-	// LoadSnapshot reads a snapshot. The answer is Loaded.
+	// LoadSnapshot reads a snapshot. The result is SnapshotLoaded.
 	LoadSnapshot struct{ Snapshot SnapshotRef }
-	// SaveSnapshot encodes and writes a snapshot. The answer is Saved. Encode may be slow.
+	// SaveSnapshot encodes and writes a snapshot. The result is SnapshotSaved. EncodeState may be slow.
 	SaveSnapshot struct {
 		Cursor      Cursor
 		EncodeState func() []byte
 	}
-	// CompactLog deletes the entries up to number Through, except for the entries in Keep. It also deletes the
-	// snapshots before Through. It has no answer, and may stop halfway.
+	// CompactLog deletes the entries up to ThroughEntry, except for KeepEntries. It also deletes the
+	// snapshots before ThroughEntry. It has no result, and may stop halfway.
 	CompactLog struct {
 		ThroughEntry EntryNumber
 		KeepEntries  []EntryNumber // in ascending order
@@ -38,25 +38,25 @@ type (
 type StoreResult any
 
 type (
-	// EntryCreated is the answer to Create. If Err is nil, this order wrote the entry. After any error, even "already
-	// exists", the order may or may not have written it.
+	// EntryCreated is the result of CreateEntry. If Err is nil, this order wrote the entry. After any error, even
+	// "already exists", the order may or may not have written it.
 	EntryCreated struct {
 		Err               error
-		IsStoreNearlyFull bool // the store is nearly full
+		IsStoreNearlyFull bool // the leader then writes snapshots more often, to free space
 	}
 	// EntriesFetched has the requested entries, up to the first missing one.
 	EntriesFetched struct {
 		Entries [][]byte
 		Err     error
 	}
-	// LogListed is the answer to Look. Next is the first entry after ListLog.AfterEntry, or 0 if there is none. Snapshots
-	// lists the snapshots in ascending order.
+	// LogListed is the result of ListLog. NextEntry is the first entry after ListLog.AfterEntry, or 0 if there is none.
+	// Snapshots lists the snapshots in ascending order.
 	LogListed struct {
 		NextEntry EntryNumber
 		Snapshots []SnapshotRef
 		Err       error
 	}
-	// SnapshotLoaded is the answer to Load. It has the snapshot's encoded bytes.
+	// SnapshotLoaded is the result of LoadSnapshot. It has the snapshot's encoded bytes.
 	SnapshotLoaded struct {
 		Data []byte
 		Err  error
@@ -88,16 +88,16 @@ type (
 		LogName LogName
 		Term    Term
 	}
-	// EntryDurable means that all facts up to the entry Mark are durable. The deferred orders that wait for this mark may now
-	// be delivered.
+	// EntryDurable means that all facts up to the entry Number are durable. The deferred orders that wait for this
+	// entry may now be delivered.
 	EntryDurable struct{ Number EntryNumber }
 	// Deposed means that another coordinator writes the log, which ends this coordinator's term or campaign.
-	// Waiting deferred orders must be dropped. If appended facts may have been lost, Restored follows.
+	// Waiting deferred orders must be dropped. If appended facts may have been lost, StateRestored follows.
 	Deposed struct{}
 	// StoreStalled means that the store has failed or been silent for StoreStallTimeout. A leader sends no new
 	// grants.
 	StoreStalled struct{ Err error }
-	// LogResumed means that the store works again, after Stalled or Damaged.
+	// LogResumed means that the store works again, after StoreStalled or LogDamaged.
 	LogResumed struct{}
 	// DamagedSnapshotSkipped names a damaged snapshot. The machine continues with an older one, or with the entries.
 	DamagedSnapshotSkipped struct{ Err error }

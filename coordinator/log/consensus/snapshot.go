@@ -9,29 +9,41 @@ import (
 	"strings"
 )
 
-// Snapshot is the ledger's state after all entries up to a given place in the log.
+// This file defines the names and the stored format of snapshots. The fields appear in this order, with their sizes
+// in bytes:
+//
+//	"msnp" (4) | format (1) | log name (16) | entry number (8) | term (8) | history checksum (16)
+//	length of the leader's address (1) | the address
+//	number of terms (uvarint) | for each term: the distance of its first entry from the previous term's (uvarint)
+//	the ledger's state | checksum of all preceding bytes (16)
+
+// Snapshot is the ledger's state after all entries up to a given position in the log.
 type Snapshot struct {
 	Cursor
 	State []byte
 }
 
-// SnapshotRef identifies a snapshot by the number of its last entry, and by the checksum of all entries up to that number.
-// Both are part of the snapshot's object name, so a replica can compare its history with a snapshot without
+// SnapshotRef identifies a snapshot by the number of its last entry, and by the checksum of all entries up to that
+// number. Both are part of the snapshot's object name, so a replica can compare its history with a snapshot without
 // reading the snapshot.
 type SnapshotRef struct {
 	Number          EntryNumber
 	HistoryChecksum Checksum
 }
 
-// SnapshotRef returns the Ref that a snapshot taken at this place would have.
-func (c *Cursor) SnapshotRef() SnapshotRef { return SnapshotRef{c.Number, c.HistoryChecksum} }
+// SnapshotRef returns the reference to a snapshot taken at the cursor's position.
+func (c *Cursor) SnapshotRef() SnapshotRef {
+	return SnapshotRef{Number: c.Number, HistoryChecksum: c.HistoryChecksum}
+}
 
 // BuildSnapshot encodes the snapshot that is to be saved.
-func (o SaveSnapshot) BuildSnapshot() *Snapshot { return &Snapshot{o.Cursor, o.EncodeState()} }
+func (o SaveSnapshot) BuildSnapshot() *Snapshot {
+	return &Snapshot{Cursor: o.Cursor, State: o.EncodeState()}
+}
 
-// SaveResult returns the answer to a Save.
+// SaveResult returns the result of the SaveSnapshot order that built s.
 func (s *Snapshot) SaveResult(err error) SnapshotSaved {
-	return SnapshotSaved{s.SnapshotRef(), len(s.State), err}
+	return SnapshotSaved{Snapshot: s.SnapshotRef(), StateBytes: len(s.State), Err: err}
 }
 
 // ObjectName returns the name of a snapshot's object.
@@ -41,11 +53,11 @@ func (r SnapshotRef) ObjectName() string {
 
 // ParseSnapshotName parses the name of a snapshot's object.
 func ParseSnapshotName(object string) (r SnapshotRef, ok bool) {
-	number, sum, _ := strings.Cut(strings.TrimPrefix(object, SnapshotPrefix), "-")
-	n, _ := ParseEntryName(ObjectPrefix + number)
-	b, _ := hex.DecodeString(sum)
-	copy(r.HistoryChecksum[:], b)
-	r.Number = n
+	// Parse errors can be ignored, because only a valid name is reproduced by ObjectName.
+	number, checksumHex, _ := strings.Cut(strings.TrimPrefix(object, SnapshotPrefix), "-")
+	r.Number, _ = ParseEntryName(ObjectPrefix + number)
+	checksum, _ := hex.DecodeString(checksumHex)
+	copy(r.HistoryChecksum[:], checksum)
 	return r, r.ObjectName() == object
 }
 
@@ -65,6 +77,7 @@ func (s *Snapshot) encodeHeader() []byte {
 	b = binary.BigEndian.AppendUint64(b, uint64(s.Term))
 	b = append(b, s.HistoryChecksum[:]...)
 	b = appendString(b, s.Leader)
+
 	b = binary.AppendUvarint(b, uint64(len(s.TermStartEntries)))
 	last := EntryNumber(0)
 	for _, n := range s.TermStartEntries {
@@ -81,20 +94,23 @@ func DecodeSnapshot(data []byte) (*Snapshot, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	s := &Snapshot{}
-	copy(s.LogName[:], d.readBytes(16))
+	copy(s.LogName[:], d.readBytes(idBytes))
 	s.Number = EntryNumber(d.readUint64())
 	s.Term = Term(d.readUint64())
-	copy(s.HistoryChecksum[:], d.readBytes(16))
+	copy(s.HistoryChecksum[:], d.readBytes(idBytes))
 	s.Leader = d.readString()
+
 	last := EntryNumber(0)
-	for n := d.readUvarint(); n > 0 && !d.isTruncated; n-- {
+	for termsLeft := d.readUvarint(); termsLeft > 0 && !d.isTruncated; termsLeft-- {
 		last += EntryNumber(d.readUvarint())
 		s.TermStartEntries = append(s.TermStartEntries, last)
 	}
 	if d.isTruncated {
 		return nil, errLengthMismatch
 	}
+
 	s.State = d.remaining
 	return s, nil
 }

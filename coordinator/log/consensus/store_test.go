@@ -149,8 +149,8 @@ func (w *world) compactLog(o CompactLog) {
 	}
 }
 
-// damageRandomObject damages an object: it flips a bit, truncates the object, or deletes it. It never deletes the newest
-// entry or the first entry of a term, because such a loss can't be detected.
+// damageRandomObject damages an object: it flips a bit, truncates the object, or deletes it. It never deletes the
+// newest entry or the first entry of a term, because such a loss can't be detected.
 func (w *world) damageRandomObject() {
 	w.after(w.randomDuration(time.Minute), w.damageRandomObject)
 	names := w.listObjects("")

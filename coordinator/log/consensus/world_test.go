@@ -164,7 +164,7 @@ type simProcess struct {
 	deferredOrders []deferredOrder
 }
 
-// deferredOrder is a deferred order that waits for its mark to become durable.
+// deferredOrder is a deferred order that waits for its entry to become durable.
 type deferredOrder struct {
 	mark      EntryNumber
 	facts     int         // the number of facts applied before the deferred order

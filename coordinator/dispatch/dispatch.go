@@ -14,11 +14,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// The ledger emits two kinds of order. An ordinary order is executed at once, except that a grant is held back if it
+// depends on facts that are not yet durable. A deferred order, such as an acknowledgement, always waits for the log:
+//
+//  1. HandleEvent and WhenDurable collect deferred orders.
+//  2. FlushDeferredOrders assigns them to the log entry that will contain the latest facts.
+//  3. HandleEntryDurable executes them, in their original order, once that entry is durable.
+
 // Shell connects a Dispatcher to the outside world. The coordinator and the simulator implement it.
 type Shell interface {
 	// StepLedger passes an event to the ledger, along with the shell's current time and a random seed.
 	StepLedger(ledger.Event) ledger.Decision
-	// ExecuteOrder carries out an order. It must not call Step.
+	// ExecuteOrder carries out an order. It must not call HandleEvent.
 	ExecuteOrder(ledger.Order)
 }
 
@@ -26,7 +33,7 @@ type Shell interface {
 type Log interface {
 	// Append adds facts to the next entry.
 	Append(facts ...[]byte)
-	// Barrier returns a mark: the number of the log entry that will make all appended facts durable.
+	// Barrier returns the number of the log entry that will make all appended facts durable.
 	Barrier() consensus.EntryNumber
 }
 
@@ -40,29 +47,35 @@ type Dispatcher struct {
 	log    Log // nil if facts are not persisted
 	shell  Shell
 
-	durableFactCount uint64                        // the number of durable facts
+	durableFactCount uint64                        // how many of the ledger's facts the log has confirmed
 	unassignedOrders []ledger.Order                // orders and callbacks that are not yet assigned to a log entry
-	pendingEntries   []pendingEntry                // sorted by mark
+	pendingEntries   []pendingEntry                // sorted by entry number
 	heldGrants       map[model.Fence]*workpb.Lease // grants that wait for the log
 	creditRefunds    []ledger.CreditGranted        // credit to return to workers whose held grants were revoked
 }
 
-// pendingEntry is a group of deferred orders that wait for the same log entry (their mark) to become durable.
+// pendingEntry is a group of deferred orders that wait for the same log entry to become durable.
 type pendingEntry struct {
 	entryNumber    consensus.EntryNumber
 	factCount      uint64 // the total number of durable facts once that log entry is written
 	deferredOrders []ledger.Order
 }
 
-// New returns the dispatcher for a term. The argument durable is the number of facts at the start of the term.
+// New returns the dispatcher for a term. durableFactCount is the number of facts at the start of the term.
 // Without a log, every fact counts as durable at once.
 func New(l *ledger.Ledger, durableFactCount uint64, log Log, shell Shell) *Dispatcher {
-	return &Dispatcher{ledger: l, log: log, shell: shell, durableFactCount: durableFactCount, heldGrants: map[model.Fence]*workpb.Lease{}}
+	return &Dispatcher{
+		ledger:           l,
+		log:              log,
+		shell:            shell,
+		durableFactCount: durableFactCount,
+		heldGrants:       map[model.Fence]*workpb.Lease{},
+	}
 }
 
-// HandleEvent passes an event to the ledger, appends the resulting facts to the log, and dispatches the resulting orders.
-// Call Settle after one or more steps. If the event is a request, Step returns the ledger's answer. The caller
-// must use WhenDurable to delay its reply to that request.
+// HandleEvent passes an event to the ledger, appends the resulting facts to the log, and dispatches the resulting
+// orders. Call FlushDeferredOrders after one or more events. If the event is a request, HandleEvent returns the
+// ledger's response. The caller must use WhenDurable to delay its reply to that request.
 func (d *Dispatcher) HandleEvent(e ledger.Event) *ledger.Response {
 	decision := d.shell.StepLedger(e)
 	if d.log == nil {
@@ -70,10 +83,13 @@ func (d *Dispatcher) HandleEvent(e ledger.Event) *ledger.Response {
 	} else if len(decision.Facts) > 0 {
 		d.log.Append(encodeFacts(decision.Facts)...)
 	}
+
 	for _, order := range decision.Orders {
 		d.dispatchOrder(order)
 	}
 	d.unassignedOrders = append(d.unassignedOrders, decision.DeferredOrders...)
+
+	// Refunds are new events, so they must wait until this decision has been dispatched.
 	for len(d.creditRefunds) > 0 {
 		credit := d.creditRefunds[0]
 		d.creditRefunds = d.creditRefunds[1:]
@@ -83,10 +99,11 @@ func (d *Dispatcher) HandleEvent(e ledger.Event) *ledger.Response {
 }
 
 // WhenDurable calls f once all facts so far are durable, and the log has confirmed that this coordinator still leads.
-// The function f may call WhenDurable again, but must not call Step.
+// The function f may call WhenDurable again, but must not call HandleEvent.
 func (d *Dispatcher) WhenDurable(f func()) { d.unassignedOrders = append(d.unassignedOrders, f) }
 
-// FlushDeferredOrders asks the log which entry will make all new facts durable, and makes the new deferred orders wait for that entry.
+// FlushDeferredOrders asks the log which entry will make all new facts durable, and makes the new deferred orders wait
+// for that entry.
 func (d *Dispatcher) FlushDeferredOrders() {
 	if d.log == nil {
 		// Don't use range, because a delivered order may append to the list.
@@ -97,24 +114,27 @@ func (d *Dispatcher) FlushDeferredOrders() {
 		d.unassignedOrders = d.unassignedOrders[:0]
 		return
 	}
+
 	factCount := d.ledger.State().FactCount
 	coveredFactCount := d.durableFactCount
 	if n := len(d.pendingEntries); n > 0 {
 		coveredFactCount = d.pendingEntries[n-1].factCount
 	}
 	if len(d.unassignedOrders) > 0 || factCount > coveredFactCount {
-		d.pendingEntries = append(d.pendingEntries, pendingEntry{d.log.Barrier(), factCount, d.unassignedOrders})
+		entry := pendingEntry{entryNumber: d.log.Barrier(), factCount: factCount, deferredOrders: d.unassignedOrders}
+		d.pendingEntries = append(d.pendingEntries, entry)
 		d.unassignedOrders = nil
 	}
 }
 
-// HandleEntryDurable is called when the log entry with the given number has become durable. It delivers the deferred orders that
-// waited for that entry or an earlier one. Call Settle afterwards.
+// HandleEntryDurable is called when the log entry with the given number has become durable. It delivers the deferred
+// orders that waited for that entry or an earlier one. Call FlushDeferredOrders afterwards.
 func (d *Dispatcher) HandleEntryDurable(number consensus.EntryNumber) {
 	for len(d.pendingEntries) > 0 && d.pendingEntries[0].entryNumber <= number {
 		entry := d.pendingEntries[0]
-		d.pendingEntries[0] = pendingEntry{}
+		d.pendingEntries[0] = pendingEntry{} // let the orders be garbage collected
 		d.pendingEntries = d.pendingEntries[1:]
+
 		d.durableFactCount = entry.factCount
 		for _, order := range entry.deferredOrders {
 			d.runDeferredOrder(order)
@@ -122,12 +142,19 @@ func (d *Dispatcher) HandleEntryDurable(number consensus.EntryNumber) {
 	}
 }
 
-// IsJobEndPending reports whether a job has ended but its end is not yet durable, so that its cleanup has not started. The
-// shell must not retry such a job, because the cleanup would delete the retry's outputs.
+// IsJobEndPending reports whether a job has ended but its end is not yet durable, so that its cleanup has not started.
+// The shell must not retry such a job, because the cleanup would delete the retry's outputs.
 func (d *Dispatcher) IsJobEndPending(id model.JobID) bool {
-	endsJob := func(o ledger.Order) bool { e, ok := o.(ledger.AnnounceJobEnded); return ok && e.Job == id }
-	return slices.ContainsFunc(d.unassignedOrders, endsJob) ||
-		slices.ContainsFunc(d.pendingEntries, func(entry pendingEntry) bool { return slices.ContainsFunc(entry.deferredOrders, endsJob) })
+	endsJob := func(order ledger.Order) bool {
+		ended, ok := order.(ledger.AnnounceJobEnded)
+		return ok && ended.Job == id
+	}
+	for _, entry := range d.pendingEntries {
+		if slices.ContainsFunc(entry.deferredOrders, endsJob) {
+			return true
+		}
+	}
+	return slices.ContainsFunc(d.unassignedOrders, endsJob)
 }
 
 func (d *Dispatcher) runDeferredOrder(order ledger.Order) {
@@ -138,6 +165,8 @@ func (d *Dispatcher) runDeferredOrder(order ledger.Order) {
 	}
 }
 
+// dispatchOrder executes an ordinary order, unless it is a grant that must wait or is obsolete, or revokes a held
+// grant.
 func (d *Dispatcher) dispatchOrder(order ledger.Order) {
 	switch o := order.(type) {
 	case ledger.Grant:
@@ -162,6 +191,7 @@ func (d *Dispatcher) holdGrantUntilDurable(g ledger.Grant) {
 	fence := model.FenceFromProto(g.Lease.Fence)
 	d.heldGrants[fence] = g.Lease
 	d.ledger.MarkGrantUnsent(g)
+
 	d.WhenDurable(func() {
 		d.ledger.MarkGrantSent(g)
 		if d.heldGrants[fence] != nil && d.isJobActive(g) {
@@ -178,8 +208,7 @@ func (d *Dispatcher) isJobActive(g ledger.Grant) bool {
 }
 
 // revokeHeldGrant cancels a grant that still waits for the log, so the worker has never seen it. It refunds the
-// worker's credit. If the revocation has IfWaiting set, it only asks the worker to return the lease, and
-// revokeHeldGrant ignores it.
+// worker's credit. A revocation with OnlyIfQueued is ignored, because it is merely a request to return the lease.
 func (d *Dispatcher) revokeHeldGrant(r ledger.Revoke) {
 	if r.OnlyIfQueued {
 		return
@@ -187,6 +216,7 @@ func (d *Dispatcher) revokeHeldGrant(r ledger.Revoke) {
 	lease := d.heldGrants[r.Fence]
 	delete(d.heldGrants, r.Fence)
 	if !lease.SharesSlot {
-		d.creditRefunds = append(d.creditRefunds, ledger.CreditGranted{Worker: r.Worker, Session: r.Session, Leases: 1, IsRefund: true})
+		refund := ledger.CreditGranted{Worker: r.Worker, Session: r.Session, Leases: 1, IsRefund: true}
+		d.creditRefunds = append(d.creditRefunds, refund)
 	}
 }

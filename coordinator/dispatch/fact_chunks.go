@@ -5,8 +5,8 @@ import (
 	"github.com/millrace/millrace/coordinator/log/consensus"
 )
 
-// The fact for a plan with very many files can exceed consensus.MaxFactBytes. Such a fact is logged in pieces. Each
-// piece starts with one of these bytes, and an unsplit fact never does.
+// The fact for a plan with very many files can exceed consensus.MaxFactBytes. Such a fact is logged in chunks. Each
+// chunk starts with one of these bytes, and an unsplit fact never does.
 const (
 	nonFinalChunkPrefix = 0
 	finalChunkPrefix    = 255
@@ -15,16 +15,21 @@ const (
 // encodeFacts encodes facts for the log, and splits the large ones.
 func encodeFacts(facts []state.Fact) [][]byte {
 	const maxBytes = consensus.MaxFactBytes
+	const maxPayloadBytes = maxBytes - 1 // the prefix takes one byte
+
 	chunks := make([][]byte, 0, len(facts))
 	for _, f := range facts {
-		b := state.EncodeFact(f)
-		if len(b) > maxBytes {
-			for ; len(b) >= maxBytes; b = b[maxBytes-1:] {
-				chunks = append(chunks, append([]byte{nonFinalChunkPrefix}, b[:maxBytes-1]...))
-			}
-			b = append([]byte{finalChunkPrefix}, b...)
+		encoded := state.EncodeFact(f)
+		if len(encoded) <= maxBytes {
+			chunks = append(chunks, encoded)
+			continue
 		}
-		chunks = append(chunks, b)
+
+		for len(encoded) > maxPayloadBytes {
+			chunks = append(chunks, append([]byte{nonFinalChunkPrefix}, encoded[:maxPayloadBytes]...))
+			encoded = encoded[maxPayloadBytes:]
+		}
+		chunks = append(chunks, append([]byte{finalChunkPrefix}, encoded...))
 	}
 	return chunks
 }
@@ -34,7 +39,7 @@ type Replica struct {
 	// State is the result of all facts so far.
 	State *state.State
 
-	incompleteFact []byte // the pieces of an incomplete fact
+	incompleteFact []byte // the chunks of an incomplete fact
 }
 
 // RestoreSnapshot replaces the replica's state with the state in a snapshot.
@@ -47,30 +52,37 @@ func (r *Replica) RestoreSnapshot(snapshot []byte) (err error) {
 // ApplyFacts applies the facts of one log entry.
 func (r *Replica) ApplyFacts(facts consensus.Facts) error {
 	for _, chunk := range facts {
-		fact, err := r.reassembleFact(chunk)
-		if err == nil && fact != nil {
-			err = r.State.Apply(fact)
+		encoded, isComplete := r.addChunk(chunk)
+		if !isComplete {
+			continue
 		}
+
+		fact, err := state.DecodeFact(encoded)
 		if err != nil {
+			return err
+		}
+		if err := r.State.Apply(fact); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// reassembleFact adds a piece of a fact. It returns the complete fact, or nil if more pieces follow.
-func (r *Replica) reassembleFact(chunk []byte) (state.Fact, error) {
-	if len(chunk) == 0 || chunk[0] != nonFinalChunkPrefix && chunk[0] != finalChunkPrefix {
-		// Drop any pieces that a dead leader has left. Every term starts with an unsplit fact, so they never mix
-		// with the next leader's pieces.
+// addChunk consumes an unsplit fact or one chunk of a fact. It returns the encoded fact once that is complete.
+func (r *Replica) addChunk(chunk []byte) (encoded []byte, isComplete bool) {
+	isSplit := len(chunk) > 0 && (chunk[0] == nonFinalChunkPrefix || chunk[0] == finalChunkPrefix)
+	if !isSplit {
+		// Drop any chunks that a dead leader has left. Every term starts with an unsplit fact, so they never mix with
+		// the next leader's chunks.
 		r.incompleteFact = nil
-		return state.DecodeFact(chunk)
+		return chunk, true
 	}
+
 	r.incompleteFact = append(r.incompleteFact, chunk[1:]...)
 	if chunk[0] == nonFinalChunkPrefix {
-		return nil, nil
+		return nil, false
 	}
-	whole := r.incompleteFact
+	encoded = r.incompleteFact
 	r.incompleteFact = nil
-	return state.DecodeFact(whole)
+	return encoded, true
 }

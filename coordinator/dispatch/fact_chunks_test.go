@@ -14,7 +14,7 @@ func TestReplica_DropsChunksOfIncompleteFact(t *testing.T) {
 	whole := encodeFacts([]state.Fact{large})
 	term := encodeFacts([]state.Fact{&facts.TermBegan{Term: 2}})
 	replica := Replica{State: state.New()}
-	// The first leader dies after the first piece. The next leader begins its term, and writes the whole fact
+	// The first leader dies after the first chunk. The next leader begins its term, and writes the whole fact
 	// again.
 	for _, entry := range [][][]byte{whole[:1], term, whole} {
 		if err := replica.ApplyFacts(entry); err != nil {

@@ -32,8 +32,8 @@ import (
 const (
 	// LeaderSilenceTimeout is how long the leader may neither write to the log nor pass a health check.
 	LeaderSilenceTimeout = 3 * consensus.HeartbeatInterval
-	// leaderIsolationTimeout is how long workers must keep calling a standby before the leader counts as isolated. A worker
-	// that is redirected, for example to a new leader, needs less time to attach and to appear in the log.
+	// leaderIsolationTimeout is how long workers must keep calling a standby before the leader counts as isolated. A
+	// worker that is redirected, for example to a new leader, needs less time to attach and to appear in the log.
 	leaderIsolationTimeout = 5 * time.Second
 )
 
@@ -47,13 +47,14 @@ const (
 	LeaderIsolated LeaderVerdict = "neither this coordinator nor any worker reaches it"
 )
 
-// FailureDetector is a standby's failure detector for the leader of one term. Its times count from the moment at which the
-// standby learned of that term, and its zero value is ready for use.
+// FailureDetector is a standby's failure detector for the leader of one term. Its times count from the moment at which
+// the standby learned of that term, and its zero value is ready for use.
 type FailureDetector struct {
 	lastHealthyAt   time.Duration
 	lastCheckFailed bool
 
-	// Workers have been calling the standby from firstWorkerCallAt to lastWorkerCallAt, while the leader had no workers.
+	// Workers have been calling the standby from firstWorkerCallAt to lastWorkerCallAt, while the leader had no
+	// workers.
 	firstWorkerCallAt, lastWorkerCallAt time.Duration
 }
 
@@ -75,10 +76,12 @@ func (d *FailureDetector) RecordWorkerCall(now time.Duration, logged state.Leade
 	d.lastWorkerCallAt = now
 }
 
-// JudgeLeader returns the verdict on the leader. The argument logSilence comes from consensus.Machine.Silence.
+// JudgeLeader returns the verdict on the leader. The argument logSilence comes from consensus.Machine.LeaderSilence.
 func (d *FailureDetector) JudgeLeader(now, logSilence time.Duration, logged state.LeaderLiveness) LeaderVerdict {
 	isUnreachable := d.lastCheckFailed && now-d.lastHealthyAt >= LeaderSilenceTimeout
-	workersKeepCalling := d.lastWorkerCallAt-d.firstWorkerCallAt >= leaderIsolationTimeout && now-d.lastWorkerCallAt < leaderIsolationTimeout
+	workersCalledRecently := now-d.lastWorkerCallAt < leaderIsolationTimeout
+	workersKeepCalling := workersCalledRecently && d.lastWorkerCallAt-d.firstWorkerCallAt >= leaderIsolationTimeout
+
 	switch {
 	case isUnreachable && logSilence >= LeaderSilenceTimeout:
 		return LeaderSilent
@@ -92,8 +95,8 @@ func (d *FailureDetector) JudgeLeader(now, logSilence time.Duration, logged stat
 type PeerChange int
 
 const (
-	// NoPeerChange leaves the log's record as it is. An earlier leader at another address is no news, because a lone
-	// coordinator may have moved.
+	// NoPeerChange leaves the log's record as it is. An earlier leader at another address doesn't count as a peer,
+	// because a lone coordinator may have moved.
 	NoPeerChange PeerChange = iota
 	// PeerDiscovered means that gossip has reported a standby, or that this coordinator was deposed while it ran.
 	PeerDiscovered

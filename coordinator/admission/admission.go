@@ -20,6 +20,15 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
+// A call passes through admission control in four steps:
+//
+//  1. When its headers arrive, admitCall checks the caller's role, and charges the open call to a Budget.
+//  2. A requestReader acquires a read permit for each request, and checks the request's size before decoding it.
+//  3. The handler runs. If the method changes the cluster, the call is written to the audit log.
+//  4. A responseReservation keeps a large response charged to its caller until gRPC has written it.
+//
+// ServerOptions installs the first step, and NewRegistrar wraps each handler in the others.
+
 const (
 	// openCallBytes is the memory charged for each open call. It equals the stream's flow-control window, because the
 	// client may fill that window.
@@ -27,8 +36,8 @@ const (
 	// watchCallBytes is charged for a WatchJob call once the client has closed its side of the stream. It covers the
 	// headers, the request and two goroutines.
 	watchCallBytes = 48 << 10
-	// guaranteedMessageBytes is the memory for large answers that each caller is guaranteed, even if the budget is used
-	// up.
+	// guaranteedMessageBytes is the memory for large responses that each caller is guaranteed, even if the budget is
+	// used up.
 	guaranteedMessageBytes = 4 << 20
 )
 
@@ -39,8 +48,8 @@ const OutOfMemoryMessage = "the coordinator has no memory left for this (--max-m
 type Gate struct {
 	logger             *slog.Logger
 	openCallBudget     *Budget // bytes of open calls
-	readPermitBudget   *Budget // readPermitBudget to read a request
-	largeMessageBudget *Budget // bytes of large submissions and answers
+	readPermitBudget   *Budget // permits to read one request each
+	largeMessageBudget *Budget // bytes of large submissions and responses
 	largeChunkBudget   *Budget // bytes of the large chunks that workers upload
 }
 
@@ -61,20 +70,23 @@ func New(logger *slog.Logger, maxMemoryBytes int64) *Gate {
 }
 
 // ServerOptions returns gRPC server options that check each call before its request is read. The server that is passed
-// to Guard must be created with them.
+// to NewRegistrar must be created with them.
 func (g *Gate) ServerOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ForceServerCodecV2(rawproto.Codec()),
 		grpc.MaxRecvMsgSize(readPermitBytes),
 		grpc.StatsHandler(statsHandler{}),
-		grpc.InTapHandle(func(ctx context.Context, call *tap.Info) (context.Context, error) {
-			ctx, err := g.admitCall(ctx, call.FullMethodName)
-			if err != nil && isMutatingMethod[call.FullMethodName] {
-				g.writeAuditLog(ctx, call.FullMethodName, nil, nil, err)
-			}
-			return ctx, err
-		}),
+		grpc.InTapHandle(g.tapCall),
 	}
+}
+
+// tapCall runs when a call's headers arrive. It audits a rejected call itself, because no handler will run.
+func (g *Gate) tapCall(ctx context.Context, call *tap.Info) (context.Context, error) {
+	ctx, err := g.admitCall(ctx, call.FullMethodName)
+	if err != nil && isMutatingMethod[call.FullMethodName] {
+		g.writeAuditLog(ctx, call.FullMethodName, nil, nil, err)
+	}
+	return ctx, err
 }
 
 // admitCall checks the caller's role, and charges the call to the caller's budget. It returns the call's new context.
@@ -87,11 +99,13 @@ func (g *Gate) admitCall(ctx context.Context, method string) (context.Context, e
 	if err := identity.RequireRole(ctx, allowedRoles...); err != nil {
 		return ctx, err
 	}
+
 	c := &admittedCall{caller: CallerName(ctx)}
 	if !isClusterInternal(method) {
 		if !g.openCallBudget.TryAcquire(c.caller, openCallBytes) {
 			return ctx, g.openCallBudget.ExhaustedError()
 		}
+		// The charge is released in two parts, because a WatchJob call returns the larger part early.
 		c.releaseWindowMemory = sync.OnceFunc(func() { g.openCallBudget.Release(c.caller, openCallBytes-watchCallBytes) })
 		context.AfterFunc(ctx, func() {
 			c.releaseWindowMemory()
@@ -105,8 +119,8 @@ func (g *Gate) admitCall(ctx context.Context, method string) (context.Context, e
 type admittedCall struct {
 	caller       string
 	isCompressed bool // the client has asked for compression
-	// releaseWindowMemory lowers the call's memory charge from openCallBytes to watchCallBytes. It is nil for methods that only
-	// workers and coordinators may call.
+	// releaseWindowMemory lowers the call's memory charge from openCallBytes to watchCallBytes. It is nil for methods
+	// that only workers and coordinators may call.
 	releaseWindowMemory func()
 }
 
@@ -132,6 +146,7 @@ func CallerName(ctx context.Context) string {
 		}
 		return p.Name
 	}
+
 	address := remoteAddress(ctx)
 	if host, _, err := net.SplitHostPort(address); err == nil {
 		return host

@@ -56,23 +56,28 @@ func (g *Gate) writeAuditLog(ctx context.Context, method string, request, respon
 	if p, ok := identity.PeerFromContext(ctx); ok {
 		caller = p.Name
 	}
-	g.logger.Info(telemetry.AuditMessage, "who", caller, "call", path.Base(method), "what", protocol.Clip(formatAuditSubject(request, response), maxAuditSubjectBytes), "from", remoteAddress(ctx), "result", result)
+	subject := protocol.Clip(formatAuditSubject(request, response), maxAuditSubjectBytes)
+
+	g.logger.Info(telemetry.AuditMessage,
+		"who", caller, "call", path.Base(method), "what", subject, "from", remoteAddress(ctx), "result", result)
 }
 
-// auditedStream is a stream that keeps its answer for the audit log.
+// auditedStream is a stream that keeps its response for the audit log.
 type auditedStream struct {
 	grpc.ServerStream
 	response any
 }
 
-// SendMsg sends the answer.
+// SendMsg records and sends the response.
 func (s *auditedStream) SendMsg(m any) error {
 	s.response = m
 	return s.ServerStream.SendMsg(m)
 }
 
-// formatAuditSubject returns the subject of a call for the audit log: the job, the workers, the pool or the name that it affects.
+// formatAuditSubject returns the subject of a call for the audit log: the job, the workers, the pool or the name that
+// it affects.
 func formatAuditSubject(request, response any) string {
+	// Prefer the response, which has the ID of a new job and the resulting size of a pool.
 	switch r := response.(type) {
 	case *pb.ScalePoolResponse:
 		if p := r.GetPool(); p != nil {
@@ -83,6 +88,7 @@ func formatAuditSubject(request, response any) string {
 	case *pb.SubmitLargeJobResponse:
 		return r.GetJob().GetId()
 	}
+
 	switch r := request.(type) {
 	case *pb.BanRequest:
 		if r.GetLift() {

@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// acquireTimeout is how long Take waits for room in a budget.
+	// acquireTimeout is how long Acquire waits for capacity in a budget.
 	acquireTimeout = 10 * time.Second
 	// maxWaitersPerCaller is how many requests of one caller may wait at a time.
 	maxWaitersPerCaller = 1_000
@@ -30,38 +30,39 @@ type Budget struct {
 	waiters      []*waiter // oldest first
 }
 
-// waiter is a blocked call to Take.
+// waiter is a blocked call to Acquire.
 type waiter struct {
 	caller  string
 	amount  int64
 	granted chan struct{} // closed when the amount is granted
 }
 
-// NewBudget returns a budget of the given size. The argument shortage is the start of the error message that
+// NewBudget returns a budget of the given capacity. exhaustedMessage is the start of the error message that
 // callers get when the budget is used up.
 func NewBudget(capacity int64, exhaustedMessage string) *Budget {
 	return &Budget{capacity: capacity, exhaustedMessage: exhaustedMessage, usedByCaller: make(map[string]int64)}
 }
 
-// TryAcquire takes n units of the budget for a caller if they are available now, and reports whether it did.
+// TryAcquire takes an amount of the budget for a caller if it is available now, and reports whether it did.
 func (b *Budget) TryAcquire(caller string, amount int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.tryAcquireLocked(caller, b.clampToCapacity(amount))
 }
 
-// Acquire waits until n units of the budget are available, and takes them for a caller. After acquireTimeout, it gives up
+// Acquire waits until an amount is available, and takes it for a caller. After acquireTimeout, it gives up
 // and returns an *api.Error with code Full.
 func (b *Budget) Acquire(ctx context.Context, caller string, amount int64) error {
 	return b.acquireWithTimeout(ctx, caller, amount, acquireTimeout)
 }
 
-// acquireWithTimeout is like Take, but with the given time limit.
+// acquireWithTimeout is like Acquire, but with the given time limit.
 func (b *Budget) acquireWithTimeout(ctx context.Context, caller string, amount int64, timeout time.Duration) error {
-	w, err := b.acquireOrEnqueue(caller, b.clampToCapacity(amount))
-	if w == nil {
+	w, acquired, err := b.acquireOrEnqueue(caller, b.clampToCapacity(amount))
+	if acquired || err != nil {
 		return err
 	}
+
 	select {
 	case <-w.granted:
 		return nil
@@ -70,21 +71,22 @@ func (b *Budget) acquireWithTimeout(ctx context.Context, caller string, amount i
 	case <-ctx.Done():
 		err = context.Cause(ctx)
 	}
-	if b.removeWaiter(w) {
-		return err
+
+	if wasWaiting := b.removeWaiter(w); !wasWaiting {
+		return nil // the amount was granted just as the wait ended
 	}
-	// The amount was granted just as the wait ended, so the call succeeds.
-	return nil
+	return err
 }
 
-// Release returns an amount to the budget.
+// Release returns an amount to the budget, and grants every waiting request that now fits, oldest first.
 func (b *Budget) Release(caller string, amount int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.addUsage(caller, -b.clampToCapacity(amount))
+
 	stillWaiting := b.waiters[:0]
 	for _, w := range b.waiters {
-		if b.tryAcquireLocked(w.caller, w.amount) {
+		if acquired := b.tryAcquireLocked(w.caller, w.amount); acquired {
 			close(w.granted)
 		} else {
 			stillWaiting = append(stillWaiting, w)
@@ -99,6 +101,7 @@ func (b *Budget) Release(caller string, amount int64) {
 func (b *Budget) tryGrow(caller string, oldAmount, newAmount int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	oldAmount = b.clampToCapacity(oldAmount)
 	b.addUsage(caller, -oldAmount)
 	grown := b.tryAcquireLocked(caller, b.clampToCapacity(newAmount))
@@ -116,38 +119,42 @@ func (b *Budget) addUsage(caller string, delta int64) {
 	}
 }
 
-// clampToCapacity returns n, or the size of the whole budget if that is smaller. This lets a request that exceeds the
-// budget still run when it is alone.
+// clampToCapacity returns the amount, or the capacity of the whole budget if that is smaller. This lets a request that
+// exceeds the budget still run when it is alone.
 func (b *Budget) clampToCapacity(amount int64) int64 { return min(amount, b.capacity) }
 
 func (b *Budget) tryAcquireLocked(caller string, amount int64) bool {
-	isWithinShare := b.usedByCaller[caller]+amount <= b.guaranteedPerCaller || model.FairShareAllows(b.usedByCaller[caller], b.totalUsed, amount, b.capacity)
-	if isWithinShare {
-		b.addUsage(caller, amount)
+	used := b.usedByCaller[caller]
+	isGuaranteed := used+amount <= b.guaranteedPerCaller
+	if !isGuaranteed && !model.FairShareAllows(used, b.totalUsed, amount, b.capacity) {
+		return false
 	}
-	return isWithinShare
+	b.addUsage(caller, amount)
+	return true
 }
 
-// acquireOrEnqueue takes n units of the budget if they are available. Otherwise it queues a waiter for them, and returns the
-// waiter.
-func (b *Budget) acquireOrEnqueue(caller string, amount int64) (*waiter, error) {
+// acquireOrEnqueue takes an amount of the budget if it is available. Otherwise it queues and returns a waiter, or fails
+// if the caller has too many waiters.
+func (b *Budget) acquireOrEnqueue(caller string, amount int64) (w *waiter, acquired bool, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.tryAcquireLocked(caller, amount) {
-		return nil, nil
+		return nil, true, nil
 	}
-	waiting := 0
-	for _, w := range b.waiters {
-		if w.caller == caller {
-			waiting++
+
+	callerWaiters := 0
+	for _, other := range b.waiters {
+		if other.caller == caller {
+			callerWaiters++
 		}
 	}
-	if waiting >= maxWaitersPerCaller {
-		return nil, b.ExhaustedError()
+	if callerWaiters >= maxWaitersPerCaller {
+		return nil, false, b.ExhaustedError()
 	}
-	w := &waiter{caller, amount, make(chan struct{})}
+
+	w = &waiter{caller: caller, amount: amount, granted: make(chan struct{})}
 	b.waiters = append(b.waiters, w)
-	return w, nil
+	return w, false, nil
 }
 
 // removeWaiter removes a waiter from the queue. It returns false if the waiter already has its amount.

@@ -84,14 +84,14 @@ func TestBudget_LimitsWaitersPerCaller(t *testing.T) {
 	b := NewBudget(1, "")
 	b.TryAcquire("mallory", 1)
 	for range maxWaitersPerCaller {
-		if a, err := b.acquireOrEnqueue("mallory", 1); a == nil {
+		if a, _, err := b.acquireOrEnqueue("mallory", 1); a == nil {
 			t.Fatalf("no place in the queue: %v", err)
 		}
 	}
-	if _, err := b.acquireOrEnqueue("mallory", 1); err == nil {
+	if _, _, err := b.acquireOrEnqueue("mallory", 1); err == nil {
 		t.Error("the queue has no limit")
 	}
-	if a, err := b.acquireOrEnqueue("anna", 1); a == nil {
+	if a, _, err := b.acquireOrEnqueue("anna", 1); a == nil {
 		t.Errorf("another caller has no place in the queue: %v", err)
 	}
 }

@@ -14,8 +14,8 @@ import (
 // maxRealPathBytes allows each real path the greatest length that Linux supports.
 const maxRealPathBytes = jobspec.MaxRealPaths * 4096
 
-// DecodeClientOptions decodes a submission's client_options. Their bytes have already counted towards the request's size
-// limit, but an Any is opaque to the limit on lists, so this function counts their entries before decoding them.
+// DecodeClientOptions decodes a submission's client_options. Their bytes have already counted towards the request's
+// size limit, but an Any is opaque to the limit on lists, so this function counts their entries before decoding them.
 func DecodeClientOptions(r *pb.SubmitJobRequest) (*workpb.ClientOptions, error) {
 	options := &workpb.ClientOptions{}
 	packed := r.GetClientOptions()
@@ -25,14 +25,16 @@ func DecodeClientOptions(r *pb.SubmitJobRequest) (*workpb.ClientOptions, error) 
 	if !packed.MessageIs(options) {
 		return nil, rpc.Errorf(api.Invalid, "client_options is reserved for Millrace's own clients; leave it unset")
 	}
+
 	listBytes, err := rawproto.EstimateDecodedListBytes(packed.GetValue(), options.ProtoReflect().Descriptor())
+	if err != nil {
+		return nil, rpc.Errorf(api.Invalid, "client_options can't be decoded: %v", err)
+	}
 	if listBytes > jobspec.MaxRealPaths*rawproto.MessageEntryBytes {
 		return nil, rpc.Errorf(api.Invalid, "client_options has too many paths; at most %d are allowed", jobspec.MaxRealPaths)
 	}
-	if err == nil {
-		err = proto.Unmarshal(packed.GetValue(), options)
-	}
-	if err != nil {
+
+	if err := proto.Unmarshal(packed.GetValue(), options); err != nil {
 		return nil, rpc.Errorf(api.Invalid, "client_options can't be decoded: %v", err)
 	}
 	if jobspec.RealPathBytes(r.GetSpec(), options) > maxRealPathBytes {

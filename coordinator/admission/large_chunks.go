@@ -13,13 +13,17 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
+// A worker uploads an object to the coordinator's store as a stream of chunks. It starts with small chunks, which need
+// no reserved memory. If the upload fills those chunks, its link is fast enough and memory is available, the
+// coordinator sends a header that allows large chunks. Their memory stays reserved until the upload ends.
+
 const (
-	// largeChunkReservationBytes is reserved for an upload with large chunks. It covers three copies of a message: as received,
-	// joined and decoded.
+	// largeChunkReservationBytes is reserved for an upload with large chunks. It covers three copies of a message: as
+	// received, joined and decoded.
 	largeChunkReservationBytes = 3 * readPermitBytes
-	// maxLargeChunkTransferTime is the longest that a large chunk may take at an upload's rate so far. A worker receives
-	// nothing while a chunk is in transit, and its keepalive ping may be queued behind the chunk. On a slower link, the
-	// worker could therefore close a healthy connection, which it does after 40 seconds of silence.
+	// maxLargeChunkTransferTime is the longest that a large chunk may take at an upload's rate so far. A worker
+	// receives nothing while a chunk is in transit, and its keepalive ping may be queued behind the chunk. On a slower
+	// link, the worker could therefore close a healthy connection, which it does after 40 seconds of silence.
 	maxLargeChunkTransferTime = 20 * time.Second
 )
 
@@ -28,7 +32,12 @@ const (
 // as its batch runs. Uploads that are idle or frozen can therefore only limit other uploads to small chunks.
 func (g *Gate) offerLargeChunks(handle grpc.StreamHandler) grpc.StreamHandler {
 	return func(server any, stream grpc.ServerStream) error {
-		upload := &objectUploadStream{ServerStream: stream, largeChunkBudget: g.largeChunkBudget, caller: CallerName(stream.Context()), startedAt: time.Now()}
+		upload := &objectUploadStream{
+			ServerStream:     stream,
+			largeChunkBudget: g.largeChunkBudget,
+			caller:           CallerName(stream.Context()),
+			startedAt:        time.Now(),
+		}
 		err := handle(server, upload)
 		if upload.hasReservation {
 			g.largeChunkBudget.Release(upload.caller, largeChunkReservationBytes)
@@ -49,9 +58,13 @@ type objectUploadStream struct {
 
 // RecvMsg reads a chunk, and allows large chunks as soon as they are useful and their memory is available.
 func (u *objectUploadStream) RecvMsg(m any) error {
-	if err := u.ServerStream.RecvMsg(m); err != nil || u.hasReservation {
+	if err := u.ServerStream.RecvMsg(m); err != nil {
 		return err
 	}
+	if u.hasReservation {
+		return nil
+	}
+
 	size := len(m.(*workpb.CreateObjectRequest).GetData())
 	if size > protocol.MaxPieceBytes {
 		return rpc.Errorf(api.Invalid, "the chunk has %d bytes, and at most %d are allowed", size, protocol.MaxPieceBytes)
@@ -59,9 +72,11 @@ func (u *objectUploadStream) RecvMsg(m any) error {
 	u.receivedBytes += int64(size)
 
 	bytesPerSecond := float64(u.receivedBytes) / time.Since(u.startedAt).Seconds()
-	if size < remote.SmallChunkBytes || bytesPerSecond*maxLargeChunkTransferTime.Seconds() < remote.LargeChunkBytes {
+	isLinkTooSlow := bytesPerSecond*maxLargeChunkTransferTime.Seconds() < remote.LargeChunkBytes
+	if size < remote.SmallChunkBytes || isLinkTooSlow {
 		return nil
 	}
+
 	u.hasReservation = u.largeChunkBudget.TryAcquire(u.caller, largeChunkReservationBytes)
 	if !u.hasReservation {
 		return nil

@@ -12,6 +12,10 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
+// A job that is too large for one request is submitted through the stream SubmitLargeJob. The first message announces
+// the size, so that memory can be reserved before any data arrives. The following messages contain consecutive chunks
+// of an encoded SubmitJobRequest.
+
 const (
 	// submissionCopiesInMemory is how many copies of a large submission a call holds: received, decoded and stored.
 	submissionCopiesInMemory = 3
@@ -20,13 +24,14 @@ const (
 	maxSubmissionListBytes = 64 << 20
 	// A large submission must arrive within a time limit, because other callers may be waiting for its memory. The
 	// limit is receiveGracePeriod plus the time needed to transfer the submission at minReceiveBytesPerSecond.
-	receiveGracePeriod, minReceiveBytesPerSecond = 10 * time.Second, 1 << 20
+	receiveGracePeriod       = 10 * time.Second
+	minReceiveBytesPerSecond = 1 << 20
 	// oversizedJobAdvice is appended to the error message when a submission is too large even for SubmitLargeJob.
 	oversizedJobAdvice = "put records in a file, and name folders or patterns in place of files"
 )
 
-// ReceiveLargeSubmission receives the pieces of a large submission, and calls submit with the complete request. It
-// reserves memory for the size that the first piece announces, and keeps that memory until submit returns.
+// ReceiveLargeSubmission receives the chunks of a large submission, and calls submit with the complete request. It
+// reserves memory for the size that the first message announces, and keeps that memory until submit returns.
 func (g *Gate) ReceiveLargeSubmission(stream pb.JobService_SubmitLargeJobServer, submit func(*pb.SubmitJobRequest) error) error {
 	first, err := stream.Recv()
 	if err != nil && !errors.Is(err, io.EOF) {
@@ -35,17 +40,19 @@ func (g *Gate) ReceiveLargeSubmission(stream pb.JobService_SubmitLargeJobServer,
 	size := first.GetSizeBytes()
 	caller := CallerName(stream.Context())
 	switch {
-	// The first piece must have no data. Otherwise the call would keep its read permit while it waits for memory.
+	// The first message must have no data. Otherwise the call would keep its read permit while it waits for memory.
 	case size <= 0 || len(first.GetData()) > 0:
 		return rpc.Errorf(api.Invalid, "the first message of SubmitLargeJob must have size_bytes, and no data")
 	case size > protocol.MaxMessageBytes:
 		return rpc.Errorf(api.Invalid, "the job has %d bytes, and at most %d are allowed: %s", size, protocol.MaxMessageBytes, oversizedJobAdvice)
 	}
+
 	reservedBytes := submissionCopiesInMemory * size
 	if err := g.largeMessageBudget.Acquire(stream.Context(), caller, reservedBytes); err != nil {
 		return api.AsError(err)
 	}
 	defer func() { g.largeMessageBudget.Release(caller, reservedBytes) }()
+
 	timeout := receiveGracePeriod + time.Duration(size/minReceiveBytesPerSecond)*time.Second
 	data, err := receiveWithTimeout(timeout, func() (rawproto.Message, error) { return receiveAllChunks(stream, size) })
 	if errors.Is(err, errReceiveTimeout) {
@@ -54,6 +61,7 @@ func (g *Gate) ReceiveLargeSubmission(stream pb.JobService_SubmitLargeJobServer,
 	if err != nil {
 		return err
 	}
+
 	request := &pb.SubmitJobRequest{}
 	listBytes, err := checkDecodedListBytes(data, request, maxSubmissionListBytes, oversizedJobAdvice)
 	if err != nil {
@@ -62,27 +70,30 @@ func (g *Gate) ReceiveLargeSubmission(stream pb.JobService_SubmitLargeJobServer,
 	// Many short list entries can need more memory than was reserved. Reserve the extra memory without waiting,
 	// because this call already holds its data in memory.
 	if listBytes > reservedBytes {
-		if !g.largeMessageBudget.tryGrow(caller, reservedBytes, reservedBytes+listBytes) {
+		if grown := g.largeMessageBudget.tryGrow(caller, reservedBytes, reservedBytes+listBytes); !grown {
 			return g.largeMessageBudget.ExhaustedError()
 		}
 		reservedBytes += listBytes
 	}
+
 	if err := unmarshalRequest(data, request); err != nil {
 		return err
 	}
 	return submit(request)
 }
 
-// receiveAllChunks receives pieces until the client closes the stream, and returns their joined data. It fails if the data
-// doesn't have the given size.
+// receiveAllChunks receives chunks until the client closes the stream, and returns their joined data. It fails if the
+// data doesn't have the given size.
 func receiveAllChunks(stream pb.JobService_SubmitLargeJobServer, size int64) ([]byte, error) {
 	data := make([]byte, 0, size)
 	for {
 		chunk, err := stream.Recv()
-		switch ended := errors.Is(err, io.EOF); {
-		case ended && len(data) == cap(data):
+		isEOF := errors.Is(err, io.EOF)
+		missingBytes := cap(data) - len(data)
+		switch {
+		case isEOF && missingBytes == 0:
 			return data, nil
-		case ended, len(chunk.GetData()) > cap(data)-len(data):
+		case isEOF, len(chunk.GetData()) > missingBytes:
 			return nil, rpc.Errorf(api.Invalid, "the pieces of the job don't add up to the %d bytes that size_bytes announces", size)
 		case err != nil:
 			return nil, err

@@ -18,12 +18,12 @@ type GuardedRegistrar struct {
 }
 
 // NewRegistrar returns a registrar that adds admission control to the server's services. Every method of these services
-// must be listed in the table named roles.
+// must be listed in allowedRolesByMethod.
 func (g *Gate) NewRegistrar(server *grpc.Server) *GuardedRegistrar {
-	return &GuardedRegistrar{server, g}
+	return &GuardedRegistrar{Server: server, gate: g}
 }
 
-// RegisterService adds a service.
+// RegisterService registers a copy of the service, in which each handler is wrapped in admission control.
 func (s *GuardedRegistrar) RegisterService(desc *grpc.ServiceDesc, server any) {
 	guarded := *desc
 	guarded.Methods = make([]grpc.MethodDesc, len(desc.Methods))
@@ -32,21 +32,25 @@ func (s *GuardedRegistrar) RegisterService(desc *grpc.ServiceDesc, server any) {
 		method.Handler = s.gate.guardUnaryHandler(name, method.Handler)
 		guarded.Methods[i] = method
 	}
+
 	guarded.Streams = make([]grpc.StreamDesc, len(desc.Streams))
 	for i, stream := range desc.Streams {
-		// Streams that only workers and coordinators may open are exempt, because a session would hold a permit
+		// Streams that only workers and coordinators may open need no read permits, because a session would hold one
 		// forever.
-		if name := mustFullMethodName(desc, stream.StreamName); !isClusterInternal(name) {
+		switch name := mustFullMethodName(desc, stream.StreamName); {
+		case !isClusterInternal(name):
 			stream.Handler = s.gate.guardStreamHandler(name, stream.Handler)
-		} else if name == workpb.StoreService_CreateObject_FullMethodName {
+		case name == workpb.StoreService_CreateObject_FullMethodName:
 			stream.Handler = s.gate.offerLargeChunks(stream.Handler)
 		}
 		guarded.Streams[i] = stream
 	}
+
 	s.Server.RegisterService(&guarded, server)
 }
 
-// mustFullMethodName returns the full gRPC name of a method. It panics if the method is missing from the table named roles.
+// mustFullMethodName returns the full gRPC name of a method. It panics if the method is missing from
+// allowedRolesByMethod.
 func mustFullMethodName(desc *grpc.ServiceDesc, method string) string {
 	name := "/" + desc.ServiceName + "/" + method
 	if len(allowedRolesByMethod[name]) == 0 {
@@ -55,23 +59,25 @@ func mustFullMethodName(desc *grpc.ServiceDesc, method string) string {
 	return name
 }
 
-// guardUnaryHandler wraps a unary method's handler. The wrapper takes a permit, reserves memory for the answer, and writes the
-// audit log.
+// guardUnaryHandler wraps a unary method's handler. The wrapper takes a permit, reserves memory for the response, and
+// writes the audit log.
 func (g *Gate) guardUnaryHandler(method string, handle grpc.MethodHandler) grpc.MethodHandler {
 	return func(server any, ctx context.Context, receive func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
-		var request any
-		requests, done := g.newRequestReader(ctx, method)
+		reader, done := g.newRequestReader(ctx, method)
 		defer done()
-		reservation := &responseReservation{gate: g, caller: requests.caller}
-		response, err := handle(
-			server,
-			context.WithValue(ctx, responseReservationKey{}, reservation),
-			func(m any) error { request = m; return requests.readRequest(receive, m) },
-			next,
-		)
+		reservation := &responseReservation{gate: g, caller: reader.caller}
+		ctxWithReservation := context.WithValue(ctx, responseReservationKey{}, reservation)
+
+		var request any // kept for the audit log
+		readRequest := func(m any) error {
+			request = m
+			return reader.readRequest(receive, m)
+		}
+		response, err := handle(server, ctxWithReservation, readRequest, next)
 		if isMutatingMethod[method] {
 			g.writeAuditLog(ctx, method, request, response, err)
 		}
+
 		if err == nil {
 			response, err = reservation.prepareResponse(ctx, response)
 		} else if reservation.reservedBytes > 0 {
@@ -100,12 +106,14 @@ func delayFullError(ctx context.Context, err error) {
 func (g *Gate) guardStreamHandler(method string, handle grpc.StreamHandler) grpc.StreamHandler {
 	return func(server any, stream grpc.ServerStream) error {
 		ctx := stream.Context()
-		requests, done := g.newRequestReader(ctx, method)
+		reader, done := g.newRequestReader(ctx, method)
 		defer done()
-		guarded := &guardedStream{stream, requests}
+
+		guarded := &guardedStream{ServerStream: stream, reader: reader}
 		if !isMutatingMethod[method] {
 			return handle(server, guarded)
 		}
+
 		audited := &auditedStream{ServerStream: guarded}
 		err := handle(server, audited)
 		g.writeAuditLog(ctx, method, nil, audited.response, err)

@@ -26,16 +26,16 @@ const (
 	// readPermitBytes is the memory reserved for reading one request. It is also the size limit that gRPC enforces. It
 	// is larger than maxRequestBytes, so that most oversized requests get Millrace's error message instead of gRPC's.
 	readPermitBytes = 4 << 20
-	// guaranteedReadPermits is how many read permits each caller is guaranteed in each account (group of methods).
+	// guaranteedReadPermits is how many read permits each caller is guaranteed in each methodGroup.
 	guaranteedReadPermits = 2
-	// maxRequestBytes limits the size of a request, in bytes. It has room for one piece of data plus the request's
+	// maxRequestBytes limits the size of a request, in bytes. It has room for one chunk of data plus the request's
 	// other fields.
 	maxRequestBytes = protocol.MaxPieceBytes + 1<<10
 	// maxRequestListBytes limits the memory for a request's decoded lists. The lists and two copies of the request
 	// must fit into readPermitBytes.
 	maxRequestListBytes = 2 << 20
-	// maxSmallMessageBytes is the size up to which a request or an answer needs no extra memory from a budget. The fixed
-	// charge for each open call covers it.
+	// maxSmallMessageBytes is the size up to which a request or a response needs no extra memory from a budget. The
+	// fixed charge for each open call covers it.
 	maxSmallMessageBytes = 64 << 10
 	// maxWatchRequestBytes is a size limit for WatchJob requests. Only a call with a request up to this size gets the
 	// lower charge watchCallBytes.
@@ -45,7 +45,7 @@ const (
 // oversizedRequestAdvice is appended to the error message for a request that is too large.
 const oversizedRequestAdvice = "send a large job with SubmitLargeJob, and other data in several requests"
 
-// methodGroup is a group of methods that share read permits. A caller has a separate share of permits in each account,
+// methodGroup is a group of methods that share read permits. A caller has a separate share of permits in each group,
 // so its slow or idle streams don't delay its other calls.
 type methodGroup struct {
 	name           string
@@ -55,13 +55,13 @@ type methodGroup struct {
 // defaultReceiveTimeout is how long one request may take to arrive. It applies to most calls.
 const defaultReceiveTimeout = receiveGracePeriod + time.Second // enough for maxRequestBytes at minReceiveBytesPerSecond
 
-// The accounts.
+// The method groups.
 var (
-	defaultMethodGroup = methodGroup{"calls", defaultReceiveTimeout}
+	defaultMethodGroup = methodGroup{name: "calls", receiveTimeout: defaultReceiveTimeout}
 	// The time limit for an upload's request is longer than a job waits for its files.
-	uploadMethodGroup = methodGroup{"uploads", 20 * time.Minute}
-	// Reflection has its own account, because tools leave its streams open.
-	reflectionMethodGroup = methodGroup{"reflection", defaultReceiveTimeout}
+	uploadMethodGroup = methodGroup{name: "uploads", receiveTimeout: 20 * time.Minute}
+	// Reflection has its own group, because tools leave its streams open.
+	reflectionMethodGroup = methodGroup{name: "reflection", receiveTimeout: defaultReceiveTimeout}
 )
 
 func groupForMethod(method string) methodGroup {
@@ -80,59 +80,69 @@ func groupForMethod(method string) methodGroup {
 type requestReader struct {
 	*admittedCall
 	readPermitBudget *Budget
-	budgetKey        string          // the key in the permits budget: account and caller
-	receiveTimeout   time.Duration   // the account's time limit for one request
+	budgetKey        string          // the key in readPermitBudget: method group and caller
+	receiveTimeout   time.Duration   // the method group's time limit for one request
 	callCtx          context.Context // the call's context
 	handlerCtx       context.Context // ends when the handler returns, which may be long after a cancellation
-	// cancelPermitRelease is set if the last read has kept its permit, which is then scheduled for release. Calling keep cancels
-	// that release, and returns false if the release has already happened.
+	// cancelPermitRelease is set if the last read has kept its permit, which is then scheduled for release. Calling it
+	// cancels that release, and returns false if the release has already happened.
 	cancelPermitRelease func() bool
 }
 
 // newRequestReader returns the reader for an admitted call. The caller must call the returned function when the call's
 // handler has returned.
 func (g *Gate) newRequestReader(ctx context.Context, method string) (r *requestReader, done func()) {
-	c := ctx.Value(admittedCallKey{}).(*admittedCall)
+	call := ctx.Value(admittedCallKey{}).(*admittedCall)
 	group := groupForMethod(method)
-	r = &requestReader{admittedCall: c, readPermitBudget: g.readPermitBudget, budgetKey: group.name + " of " + c.caller, receiveTimeout: group.receiveTimeout, callCtx: ctx}
+	r = &requestReader{
+		admittedCall:     call,
+		readPermitBudget: g.readPermitBudget,
+		budgetKey:        group.name + " of " + call.caller,
+		receiveTimeout:   group.receiveTimeout,
+		callCtx:          ctx,
+	}
 	r.handlerCtx, done = context.WithCancel(context.Background())
 	return r, done
 }
 
-// readRequest decodes the call's next request into m, using gRPC's receive function. Don't call read again after an
+// readRequest decodes the call's next request into m, using gRPC's receive function. Don't call it again after an
 // error.
 func (r *requestReader) readRequest(receive func(any) error, m any) error {
-	// Refuse compressed requests. Decompression can be slow, and gRPC would compress the answers too.
+	// Refuse compressed requests. Decompression can be slow, and gRPC would compress the responses too.
 	if r.isCompressed {
 		return rpc.Errorf(api.Invalid, "the coordinator doesn't accept compressed requests: turn off gRPC's compression")
 	}
 	if err := r.acquirePermit(); err != nil {
 		return err
 	}
+
 	data, err := receiveWithTimeout(r.receiveTimeout, func() (data rawproto.Message, err error) {
 		err = receive(&data)
 		return data, err
 	})
-	var size int64
-	if err == nil {
-		size, err = validateAndDecodeRequest(data, m)
+	if err != nil {
+		r.releasePermit()
+		if errors.Is(err, errReceiveTimeout) { // the code Unavailable makes the client retry
+			return rpc.Errorf(api.Unavailable, "a request did not arrive within %v, and other requests need the memory: make the call again", r.receiveTimeout)
+		}
+		return err
 	}
+
+	size, err := validateAndDecodeRequest(data, m)
 	if err != nil || size <= maxSmallMessageBytes {
 		r.releasePermit()
-	} else {
-		r.cancelPermitRelease = context.AfterFunc(r.handlerCtx, r.releasePermit)
+		return err
 	}
-	// Use the code Unavailable for a late request, so that the client retries.
-	if errors.Is(err, errReceiveTimeout) {
-		return rpc.Errorf(api.Unavailable, "a request did not arrive within %v, and other requests need the memory: make the call again", r.receiveTimeout)
-	}
-	return err
+
+	// A large request keeps its permit, which accounts for its memory while the handler uses it.
+	r.cancelPermitRelease = context.AfterFunc(r.handlerCtx, r.releasePermit)
+	return nil
 }
 
 var errReceiveTimeout = errors.New("the data did not arrive in time")
 
-// receiveWithTimeout calls the function receive, and returns errReceiveTimeout if it doesn't finish within the time limit. The
-// call's handler must then return, because only that unblocks the pending read.
+// receiveWithTimeout calls the function receive, and returns errReceiveTimeout if it doesn't finish within the time
+// limit. The call's handler must then return, because only that unblocks the pending read.
 func receiveWithTimeout(timeout time.Duration, receive func() (rawproto.Message, error)) (rawproto.Message, error) {
 	var data rawproto.Message
 	received := make(chan error, 1)
@@ -141,6 +151,7 @@ func receiveWithTimeout(timeout time.Duration, receive func() (rawproto.Message,
 		data, err = receive()
 		received <- err
 	}()
+
 	select {
 	case err := <-received:
 		return data, err
@@ -152,10 +163,13 @@ func receiveWithTimeout(timeout time.Duration, receive func() (rawproto.Message,
 // acquirePermit waits for a permit to read a request. It first releases the permit kept from the last read, so that a
 // caller's uploads take turns. Its timeout is longer than the time for which an idle call can hold a permit.
 func (r *requestReader) acquirePermit() error {
-	if r.cancelPermitRelease != nil && r.cancelPermitRelease() {
-		r.releasePermit()
+	if r.cancelPermitRelease != nil {
+		if stillHeld := r.cancelPermitRelease(); stillHeld {
+			r.releasePermit()
+		}
+		r.cancelPermitRelease = nil
 	}
-	r.cancelPermitRelease = nil
+
 	if err := r.readPermitBudget.acquireWithTimeout(r.callCtx, r.budgetKey, 1, 2*r.receiveTimeout); err != nil {
 		return api.AsError(err)
 	}
@@ -177,8 +191,8 @@ func validateAndDecodeRequest(data rawproto.Message, m any) (int64, error) {
 	return int64(len(data)) + listBytes, unmarshalRequest(data, m.(proto.Message))
 }
 
-// checkDecodedListBytes returns how much memory a request's repeated fields will use once they are decoded. If that exceeds
-// the limit, it returns an error, and appends the given advice to the error's message.
+// checkDecodedListBytes returns how much memory a request's repeated fields will use once they are decoded. If that
+// exceeds the limit, it returns an error, and appends the given advice to the error's message.
 func checkDecodedListBytes(data []byte, request proto.Message, maxBytes int64, advice string) (int64, error) {
 	listBytes, err := rawproto.EstimateDecodedListBytes(data, request.ProtoReflect().Descriptor())
 	switch {
@@ -206,15 +220,17 @@ type guardedStream struct {
 
 // RecvMsg reads a request.
 func (s *guardedStream) RecvMsg(m any) error {
-	err := s.reader.readRequest(s.ServerStream.RecvMsg, m)
-	if r, ok := m.(*pb.WatchJobRequest); ok && err == nil && proto.Size(r) <= maxWatchRequestBytes {
+	if err := s.reader.readRequest(s.ServerStream.RecvMsg, m); err != nil {
+		return err
+	}
+	if r, ok := m.(*pb.WatchJobRequest); ok && proto.Size(r) <= maxWatchRequestBytes {
 		return s.releaseWindowAfterEOF()
 	}
-	return err
+	return nil
 }
 
-// releaseWindowAfterEOF waits until the client has closed its side of the stream, and then lowers the call's memory charge
-// to watchCallBytes. The client can send no more data, so the stream's window stays empty.
+// releaseWindowAfterEOF waits until the client has closed its side of the stream, and then lowers the call's memory
+// charge to watchCallBytes. The client can send no more data, so the stream's window stays empty.
 func (s *guardedStream) releaseWindowAfterEOF() error {
 	switch err := s.RecvMsg(&emptypb.Empty{}); {
 	case err == nil:

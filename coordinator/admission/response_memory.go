@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/coordinator/rawproto"
 )
 
-// responseReservation is the memory reserved for a call's answer. A client may read the answer late or never, so the memory
-// stays reserved until the last byte is written or the connection ends.
+// responseReservation is the memory reserved for a call's response. A client may read the response late or never, so
+// the memory stays reserved until the last byte is written or the connection ends.
 type responseReservation struct {
 	gate          *Gate
 	caller        string
@@ -20,8 +20,8 @@ type responseReservation struct {
 
 type responseReservationKey struct{}
 
-// ReserveResponseMemory reserves memory for a call's answer before the answer is built. Use it at most once per call. If no
-// memory is free after acquireTimeout, it returns an *api.Error with code Full.
+// ReserveResponseMemory reserves memory for a call's response before the response is built. Use it at most once per
+// call. If no memory is free after acquireTimeout, it returns an *api.Error with code Full.
 func ReserveResponseMemory(ctx context.Context, bytes int) error {
 	reservation, ok := ctx.Value(responseReservationKey{}).(*responseReservation)
 	if !ok {
@@ -38,8 +38,8 @@ func (r *responseReservation) reserve(ctx context.Context, bytes int64) error {
 	return nil
 }
 
-// prepareResponse reserves memory for a large answer. It returns the answer in a wrapper that releases the memory once the
-// answer is written.
+// prepareResponse reserves memory for a large response. It returns the response in a wrapper that releases the memory
+// once the response is written.
 func (r *responseReservation) prepareResponse(ctx context.Context, response any) (any, error) {
 	m, ok := response.(proto.Message)
 	if size := proto.Size(m); r.reservedBytes == 0 && size > maxSmallMessageBytes {
@@ -50,12 +50,20 @@ func (r *responseReservation) prepareResponse(ctx context.Context, response any)
 	if !ok || r.reservedBytes == 0 {
 		return response, nil
 	}
+
 	release := sync.OnceFunc(func() { r.gate.largeMessageBudget.Release(r.caller, r.reservedBytes) })
 	data, err := proto.Marshal(m)
 	if err != nil {
 		release()
 		return nil, err
 	}
-	stop := context.AfterFunc(ctx.Value(connectionContextKey{}).(*connectionContext).ctx, release)
-	return &rawproto.TrackedMessage{Data: data, OnWritten: func() { stop(); release() }}, nil
+
+	// gRPC may never report the message as written if the connection breaks, so that releases the memory too.
+	connection := ctx.Value(connectionContextKey{}).(*connectionContext)
+	stopWatchingConnection := context.AfterFunc(connection.ctx, release)
+	onWritten := func() {
+		stopWatchingConnection()
+		release()
+	}
+	return &rawproto.TrackedMessage{Data: data, OnWritten: onWritten}, nil
 }

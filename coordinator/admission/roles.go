@@ -38,8 +38,8 @@ type serviceRoles struct {
 	allowedRoles []identity.Role
 }
 
-// buildRoleTable returns the roles that may call each method of the services. It adds some exceptions: clients may list the
-// workers and read objects, and coordinators may ask each other for their state, as a leader does before it hands
+// buildRoleTable returns the roles that may call each method of the services. It adds some exceptions: clients may list
+// the workers and read objects, and coordinators may ask each other for their state, as a leader does before it hands
 // over.
 func buildRoleTable(services ...serviceRoles) map[string][]identity.Role {
 	byMethod := make(map[string][]identity.Role)
@@ -51,6 +51,7 @@ func buildRoleTable(services ...serviceRoles) map[string][]identity.Role {
 			byMethod["/"+s.desc.ServiceName+"/"+stream.StreamName] = s.allowedRoles
 		}
 	}
+
 	byMethod[workpb.StoreService_ReadObject_FullMethodName] = []identity.Role{identity.Client, identity.Operator, identity.Worker}
 	byMethod[pb.FleetService_ListWorkers_FullMethodName] = userRoles
 	byMethod[pb.FleetService_DescribeCoordinator_FullMethodName] = []identity.Role{identity.Operator, identity.Coordinator}

@@ -22,7 +22,7 @@ type connectionContextKey struct{}
 
 func (statsHandler) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {
 	ctx, cancel := context.WithCancel(ctx)
-	return context.WithValue(ctx, connectionContextKey{}, &connectionContext{ctx, cancel})
+	return context.WithValue(ctx, connectionContextKey{}, &connectionContext{ctx: ctx, cancel: cancel})
 }
 
 func (statsHandler) HandleConn(ctx context.Context, s stats.ConnStats) {
@@ -36,9 +36,11 @@ func (statsHandler) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Con
 // HandleRPC records whether a call is compressed. gRPC calls it with the call's header, in the call's goroutine
 // and before the handler starts.
 func (statsHandler) HandleRPC(ctx context.Context, s stats.RPCStats) {
-	if header, ok := s.(*stats.InHeader); ok && header.Compression != "" && header.Compression != encoding.Identity {
-		if c, admitted := ctx.Value(admittedCallKey{}).(*admittedCall); admitted {
-			c.isCompressed = true
-		}
+	header, ok := s.(*stats.InHeader)
+	if !ok || header.Compression == "" || header.Compression == encoding.Identity {
+		return
+	}
+	if call, ok := ctx.Value(admittedCallKey{}).(*admittedCall); ok {
+		call.isCompressed = true
 	}
 }

@@ -15,8 +15,8 @@ const (
 	packedEntryBytes  = 8 // no allowance for growth, as a packed list is allocated at its exact size
 )
 
-// EstimateDecodedListBytes estimates the memory that the lists and maps of an encoded message will need after decoding. That
-// can be a hundred times the message's size, since an empty entry is encoded in two bytes. It stops counting at
+// EstimateDecodedListBytes estimates the memory that the lists and maps of an encoded message will need after decoding.
+// That can be a hundred times the message's size, since an empty entry is encoded in two bytes. It stops counting at
 // malformed data, and at the nesting depth that the decoder rejects.
 //
 // It returns an error if a packed list or a non-repeated message field is encoded in several parts.
@@ -37,13 +37,14 @@ func estimateNestedListBytes(data []byte, message protoreflect.MessageDescriptor
 		encoded := data[:size]
 		field := message.Fields().ByNumber(number)
 		data = data[size:]
-		if field == nil {
+		if field == nil { // an unknown field is not decoded
 			continue
 		}
+
 		var content []byte
 		if wireType == protowire.BytesType {
-			_, _, tag := protowire.ConsumeTag(encoded)
-			content, _ = protowire.ConsumeBytes(encoded[tag:])
+			_, _, tagBytes := protowire.ConsumeTag(encoded)
+			content, _ = protowire.ConsumeBytes(encoded[tagBytes:])
 		}
 		if wireType == protowire.BytesType && decoderMergesOccurrences(field) {
 			if slices.Contains(seen, number) {
@@ -51,13 +52,14 @@ func estimateNestedListBytes(data []byte, message protoreflect.MessageDescriptor
 			}
 			seen = append(seen, number)
 		}
+
 		total += estimateEntryBytes(content, field)
 		if field.Message() != nil {
-			inner, err := estimateNestedListBytes(content, field.Message(), depthLeft-1)
+			nestedBytes, err := estimateNestedListBytes(content, field.Message(), depthLeft-1)
 			if err != nil {
 				return 0, err
 			}
-			total += inner
+			total += nestedBytes
 		}
 	}
 	return total, nil

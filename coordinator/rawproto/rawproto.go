@@ -15,16 +15,17 @@ import (
 // into the message.
 func FindField(message []byte, number protowire.Number) (value []byte, found bool) {
 	for len(message) > 0 {
-		n, kind, size := protowire.ConsumeTag(message)
+		fieldNumber, wireType, size := protowire.ConsumeTag(message)
 		if size < 0 {
 			break
 		}
 		message = message[size:]
-		if n == number && kind == protowire.BytesType {
+
+		if fieldNumber == number && wireType == protowire.BytesType {
 			value, size = protowire.ConsumeBytes(message)
 			return value, size >= 0
 		}
-		size = protowire.ConsumeFieldValue(n, kind, message)
+		size = protowire.ConsumeFieldValue(fieldNumber, wireType, message)
 		if size < 0 {
 			break
 		}
@@ -39,8 +40,11 @@ type Message []byte
 // minPooledBufferBytes is the smallest buffer that gRPC returns to its pool.
 const minPooledBufferBytes = 1<<10 + 1
 
-// TrackedMessage is an encoded message with a callback, Written, which is called when gRPC has written or dropped the
-// message. If the connection breaks, Written may never be called. Several messages may share the same Data.
+// TrackedMessage is an encoded message with a callback, OnWritten, which is called when gRPC has written or dropped the
+// message. If the connection breaks, OnWritten may never be called. Several messages may share the same Data.
+//
+// gRPC has no such callback, but it returns each buffer to its pool when it is done. A TrackedMessage therefore acts as
+// the pool of its own buffer.
 type TrackedMessage struct {
 	Data      []byte
 	OnWritten func()
@@ -52,23 +56,25 @@ func (*TrackedMessage) Get(length int) *[]byte { b := make([]byte, length); retu
 // Put implements mem.BufferPool. gRPC calls it when it has finished with the message's buffer.
 func (t *TrackedMessage) Put(*[]byte) { t.OnWritten() }
 
-// Codec returns a gRPC codec that sends a *Tracked and receives a *Message unchanged. It treats all other messages as
-// protobuf.
+// Codec returns a gRPC codec that sends a *TrackedMessage and receives a *Message unchanged. It treats all other
+// messages as protobuf.
 func Codec() encoding.CodecV2 { return passthroughCodec{encoding.GetCodecV2(proto.Name)} }
 
 type passthroughCodec struct{ encoding.CodecV2 }
 
 // Marshal encodes a message.
 func (c passthroughCodec) Marshal(v any) (mem.BufferSlice, error) {
-	if m, ok := v.(*TrackedMessage); ok {
-		data := m.Data
-		// gRPC doesn't call Put for small buffers, so copy the data into a larger buffer.
-		if mem.IsBelowBufferPoolingThreshold(cap(data)) {
-			data = append(make([]byte, 0, minPooledBufferBytes), data...)
-		}
-		return mem.BufferSlice{mem.NewBuffer(&data, m)}, nil
+	m, ok := v.(*TrackedMessage)
+	if !ok {
+		return c.CodecV2.Marshal(v)
 	}
-	return c.CodecV2.Marshal(v)
+
+	data := m.Data
+	// gRPC doesn't call Put for small buffers, so copy the data into a larger buffer.
+	if mem.IsBelowBufferPoolingThreshold(cap(data)) {
+		data = append(make([]byte, 0, minPooledBufferBytes), data...)
+	}
+	return mem.BufferSlice{mem.NewBuffer(&data, m)}, nil
 }
 
 // Unmarshal decodes a message.

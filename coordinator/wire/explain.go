@@ -14,23 +14,29 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file builds the messages that explain a job to its user: its plan, how its input is cut into batches, why it
+// waits, and which batches are running. A fragment is one element of a job's input, such as a file.
+
 // MaxExplainedFragments is how many fragments of a plan are shown.
 const MaxExplainedFragments = 100
 
 // BuildExplainResponse returns a job's plan, the reasons why it waits, and its batch sizes.
 func BuildExplainResponse(job placement.JobView, waitReasons []placement.Reason) *workpb.ExplainJobResponse {
 	response := &workpb.ExplainJobResponse{Cutting: explainBatchSizing(job), Waiting: FormatWaitReasons(waitReasons)}
-	if job.Plan != nil {
-		response.Fragments = int64(job.FragmentCount)
-		response.Plan = copyPlanForDisplay(job.Plan)
-		response.StepLimits = job.StepLimits()
-		// A stream's only fragment is a placeholder for its checkpoints, so show the stream's real inputs instead.
-		if stages := job.Plan.Stages; len(stages) > 0 && stages[0].Cut.GetSerial() {
-			inputs := streamInputFragments(DecodeSpec(job.EncodedSpec).GetSource())
-			response.Fragments = int64(len(inputs))
-			response.Plan.Fragments = inputs[:min(len(inputs), MaxExplainedFragments)]
-			response.Cutting = nil
-		}
+	if job.Plan == nil {
+		return response
+	}
+	response.Fragments = int64(job.FragmentCount)
+	response.Plan = copyPlanForDisplay(job.Plan)
+	response.StepLimits = job.StepLimits()
+
+	// A stream's only fragment is a placeholder for its checkpoints, so show the stream's real inputs instead.
+	isStream := len(job.Plan.Stages) > 0 && job.Plan.Stages[0].Cut.GetSerial()
+	if isStream {
+		inputs := streamInputFragments(DecodeSpec(job.EncodedSpec).GetSource())
+		response.Fragments = int64(len(inputs))
+		response.Plan.Fragments = inputs[:min(len(inputs), MaxExplainedFragments)]
+		response.Cutting = nil
 	}
 	return response
 }
@@ -44,7 +50,7 @@ func FormatWaitReasons(reasons []placement.Reason) (sentences []string) {
 }
 
 // streamInputFragments returns one fragment for each file pattern and topic that a stream reads. Only the Name of each
-// fragment is set. The list is empty if Shorten has removed the source from the spec.
+// fragment is set. The list is empty if ExtractSpecOverflow has removed the source from the spec.
 func streamInputFragments(s *pb.Source) (inputs []*workpb.Fragment) {
 	for _, pattern := range s.GetFiles() {
 		inputs = append(inputs, &workpb.Fragment{Name: pattern})
@@ -58,14 +64,21 @@ func streamInputFragments(s *pb.Source) (inputs []*workpb.Fragment) {
 	return inputs
 }
 
-// RunningBatchesToProto describes a job's leased batches. If the plan keeps its files in a file list, the descriptions have no
-// file names.
+// RunningBatchesToProto describes a job's leased batches. If the plan keeps its files in a file list, the descriptions
+// have no file names.
 func RunningBatchesToProto(p *workpb.Plan, leases []placement.LeaseView) []*pb.RunningBatch {
 	list := make([]*pb.RunningBatch, len(leases))
 	for i, lease := range leases {
 		batch := &pb.RunningBatch{
-			Batch: lease.Batch, Attempt: lease.Attempt, Worker: string(lease.Worker), Kind: lease.Kind, SlowRecord: lease.SlowRecord,
-			Waiting: lease.IsQueued, Age: durationpb.New(lease.Age), Left: durationpb.New(lease.TimeLeft), Records: lease.Progress.GetRecords(),
+			Batch:      lease.Batch,
+			Attempt:    lease.Attempt,
+			Worker:     string(lease.Worker),
+			Kind:       lease.Kind,
+			SlowRecord: lease.SlowRecord,
+			Waiting:    lease.IsQueued,
+			Age:        durationpb.New(lease.Age),
+			Left:       durationpb.New(lease.TimeLeft),
+			Records:    lease.Progress.GetRecords(),
 		}
 		if lease.ExpectedDuration > 0 {
 			batch.Usual = durationpb.New(lease.ExpectedDuration)
@@ -73,6 +86,7 @@ func RunningBatchesToProto(p *workpb.Plan, leases []placement.LeaseView) []*pb.R
 		if lease.Range.Stage > 0 {
 			batch.Stage = model.StageLabel(p, lease.Range.Stage)
 		}
+
 		if len(lease.FirstAndLastSplit) > 0 {
 			first := lease.FirstAndLastSplit[0]
 			last := lease.FirstAndLastSplit[len(lease.FirstAndLastSplit)-1]
@@ -95,8 +109,8 @@ func formatSentence(clause string) string {
 	return strings.ToUpper(clause[:1]) + clause[1:] + "."
 }
 
-// CopyPlanWithoutInputs returns a copy of a plan in which the fragments are removed, and the stages are replaced by the given
-// stages.
+// CopyPlanWithoutInputs returns a copy of a plan in which the fragments are removed, and the stages are replaced by the
+// given stages.
 func CopyPlanWithoutInputs(p *workpb.Plan, stages []*workpb.StagePlan) *workpb.Plan {
 	p = model.ShallowCopy(p)
 	p.Fragments = nil
@@ -109,11 +123,11 @@ func CopyPlanWithoutInputs(p *workpb.Plan, stages []*workpb.StagePlan) *workpb.P
 
 // copyPlanForDisplay returns a copy of a plan for display, with at most MaxExplainedFragments inline fragments.
 func copyPlanForDisplay(p *workpb.Plan) *workpb.Plan {
-	m := CopyPlanWithoutInputs(p, p.Stages)
+	shown := CopyPlanWithoutInputs(p, p.Stages)
 	for _, f := range p.Fragments[:min(len(p.Fragments), MaxExplainedFragments)] {
-		m.Fragments = append(m.Fragments, model.WithoutCutPoints(f))
+		shown.Fragments = append(shown.Fragments, model.WithoutCutPoints(f))
 	}
-	return m
+	return shown
 }
 
 // explainBatchSizing describes how the source is cut into batches.
@@ -121,12 +135,14 @@ func explainBatchSizing(job placement.JobView) []string {
 	if job.Plan == nil || len(job.Plan.Stages) == 0 {
 		return nil
 	}
+
 	sentences := []string{formatCutRule(job.Plan.Stages[0].Cut)}
 	for n := range job.ScanStages() {
 		if text := formatCutRule(job.StagePlan(n).Cut); text != sentences[0] && len(sentences) < MaxExplainedFragments {
 			sentences = append(sentences, fmt.Sprintf("Stage %d: %s", n, text))
 		}
 	}
+
 	for _, cost := range job.FixedCosts {
 		sentences = append(sentences, fmt.Sprintf("Each batch of stage %d has a fixed cost of about %s, so batches are made larger to amortize it.",
 			cost.Stage, roundToTwoDigits(cost.PerBatch)))

@@ -9,7 +9,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// FileListWithoutLayout returns a copy of a plan's FileListWithoutLayout message without the large Layout field. It returns nil if the plan
+// A plan with many files keeps them in a file list, which is a separate object in the store. The ledger then knows
+// the files only by number, and describes a batch by its first and last split (a split is part of one file).
+
+// FileListWithoutLayout returns a copy of a plan's FileList without the large Layout field. It returns nil if the plan
 // is nil or has no file list.
 func FileListWithoutLayout(p *workpb.Plan) *workpb.FileList {
 	list := p.GetFileList()
@@ -21,17 +24,17 @@ func FileListWithoutLayout(p *workpb.Plan) *workpb.FileList {
 
 // FailedFileListSplits returns the first and last split of a failed batch, if its files are in a file list.
 func FailedFileListSplits(failure *facts.JobFailure) []*workpb.Split {
-	if ends := failure.GetSplits(); len(ends) > 0 && ends[0].Source == nil {
-		return ends
+	if splits := failure.GetSplits(); len(splits) > 0 && splits[0].Source == nil {
+		return splits
 	}
 	return nil
 }
 
-// formatFileNumbers describes a batch's input without file names, as in "files 3 to 7 of the job". Files are numbered from
-// 1.
-func formatFileNumbers(ends []*workpb.Split) string {
-	first := ends[0].GetFragment() + 1
-	last := ends[len(ends)-1].GetFragment() + 1
+// formatFileNumbers describes a batch's input without file names, as in "files 3 to 7 of the job". Files are numbered
+// from 1.
+func formatFileNumbers(splits []*workpb.Split) string {
+	first := splits[0].GetFragment() + 1
+	last := splits[len(splits)-1].GetFragment() + 1
 	if first == last {
 		return fmt.Sprintf("file %d of the job", first)
 	}

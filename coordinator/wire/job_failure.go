@@ -18,14 +18,15 @@ import (
 // MaxFailedInputsShown is how many inputs of a failed batch are listed.
 const MaxFailedInputsShown = 3
 
-// jobFailureToProto describes why a job failed. The message is the ledger's reason, followed by the worker's error. If the
-// ledger's reason is FailedPermanently, it is left out, because it adds no information.
+// jobFailureToProto describes why a job failed. The message is the ledger's reason, followed by the worker's error. If
+// the ledger's reason is ReasonFailedPermanently, it is left out, because it adds no information.
 func jobFailureToProto(fact *facts.JobFailure) *pb.Failure {
 	f := &pb.Failure{ExitStatus: -1}
 	if fact.Detail != nil {
 		f = model.ShallowCopy(fact.Detail)
 	}
 	f.AfterSource = fact.Range.GetStage() > 0 && len(fact.Splits) == 0 && len(f.BadRecords) == 0
+
 	switch {
 	case fact.Class == model.ClassCancelled:
 		f.Message = strings.TrimSuffix("it was cancelled: "+fact.Reason, ": ")
@@ -34,10 +35,12 @@ func jobFailureToProto(fact *facts.JobFailure) *pb.Failure {
 	case fact.Reason != "" && fact.Reason != ledger.ReasonFailedPermanently:
 		f.Message = fact.Reason + ": " + f.GetMessage()
 	}
+
 	f.Notes = slices.Concat(fact.ReasonNotes, f.Notes)
 	if len(f.Notes) == 0 {
 		f.Notes = []*pb.Note{note.Failed.New("reason", protocol.Clip(f.Message, protocol.MaxReasonBytes))}
 	}
+
 	// Name the input only if no worker has reported an error, because a worker's error already names it.
 	if fact.Detail == nil && len(fact.Splits) > 0 && !note.NoEligibleWorker.Caused(f) {
 		protocol.SetInput(f, formatFailedInputRanges(fact))
@@ -47,21 +50,25 @@ func jobFailureToProto(fact *facts.JobFailure) *pb.Failure {
 
 // formatFailedInputRanges formats the parts of the source that a failed batch read.
 func formatFailedInputRanges(fact *facts.JobFailure) string {
-	if ends := FailedFileListSplits(fact); len(ends) > 0 {
-		return formatFileNumbers(ends)
+	if splits := FailedFileListSplits(fact); len(splits) > 0 {
+		return formatFileNumbers(splits)
 	}
-	list := fact.Splits[:min(len(fact.Splits), MaxFailedInputsShown)]
-	parts := make([]string, len(list))
-	for i, in := range list {
-		f := in.Source
-		parts[i] = fmt.Sprintf("%s %d to %d", cmp.Or(jobspec.ShortName(f.GetUnit()), "bytes"), in.From, in.To)
-		if f.GetPath() != "" {
-			parts[i] = f.GetPath() + ", " + parts[i]
-		} else if p := f.GetPartition(); p != nil {
-			parts[i] = fmt.Sprintf("%s, offsets %d to %d", f.GetName(), p.From+in.From, p.From+in.To)
+
+	shown := fact.Splits[:min(len(fact.Splits), MaxFailedInputsShown)]
+	ranges := make([]string, len(shown))
+	for i, split := range shown {
+		source := split.Source
+		unit := cmp.Or(jobspec.ShortName(source.GetUnit()), "bytes")
+		switch partition := source.GetPartition(); {
+		case source.GetPath() != "":
+			ranges[i] = fmt.Sprintf("%s, %s %d to %d", source.GetPath(), unit, split.From, split.To)
+		case partition != nil:
+			ranges[i] = fmt.Sprintf("%s, offsets %d to %d", source.GetName(), partition.From+split.From, partition.From+split.To)
+		default:
+			ranges[i] = fmt.Sprintf("%s %d to %d", unit, split.From, split.To)
 		}
 	}
-	return strings.Join(parts, "; ")
+	return strings.Join(ranges, "; ")
 }
 
 // publicOutcomeClass converts an outcome class to the class that clients see. An expired lease is shown as a retryable

@@ -14,15 +14,19 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
+// A note is a structured message that tells a job's user about something noteworthy, such as a restart. This file
+// collects the notes that a job has recorded, and derives further ones from its state.
+
 // maxIneligibleWorkersShown limits how many workers are listed in a job's notes as unable to run the job.
 const maxIneligibleWorkersShown = 5
 
-// buildJobNotes returns all notes to show for a job. They include the notes from the planner and from attempts. They also
-// explain a restart, workers that can't run the job, attempts that were lost with their workers, and a
+// buildJobNotes returns all notes to show for a job. They include the notes from the planner and from attempts. They
+// also explain a restart, workers that can't run the job, attempts that were lost with their workers, and a
 // cancellation.
 func buildJobNotes(job placement.JobView) []*pb.Note {
 	notes := note.Add(slices.Clip(job.Plan.GetNotes()), job.Stats.Counters.GetNotes()...)
 	notes = note.Add(notes, job.Stats.StreamStatus.GetNotes()...)
+
 	if job.TypeWideningFailure != nil {
 		// Put the note about the restart first, because the planner's notes may report that it has widened the
 		// types further.
@@ -33,8 +37,10 @@ func buildJobNotes(job placement.JobView) []*pb.Note {
 	} else if job.ShuffleLossRestarts > 0 {
 		notes = append(notes, note.LostShuffleServer.New("worker", job.LastLostShuffleServer))
 	}
-	for _, u := range job.IneligibleWorkers[:min(len(job.IneligibleWorkers), maxIneligibleWorkersShown)] {
-		notes = append(notes, note.Scheduling.New("detail", fmt.Sprintf("worker %s gets no batches of this job: %s", u.Worker, u.Reason)))
+
+	for _, ineligible := range job.IneligibleWorkers[:min(len(job.IneligibleWorkers), maxIneligibleWorkersShown)] {
+		detail := fmt.Sprintf("worker %s gets no batches of this job: %s", ineligible.Worker, ineligible.Reason)
+		notes = append(notes, note.Scheduling.New("detail", detail))
 	}
 	if more := len(job.IneligibleWorkers) - maxIneligibleWorkersShown; more > 0 {
 		notes = append(notes, note.Scheduling.New("detail", fmt.Sprintf("and %d more workers", more)))
@@ -42,6 +48,7 @@ func buildJobNotes(job placement.JobView) []*pb.Note {
 	if job.LostAttempts.Count > 0 {
 		notes = append(notes, note.Scheduling.New("detail", job.LostAttempts.String()))
 	}
+
 	notes = append(notes, buildRetryWarnings(job.Job)...)
 	switch {
 	case job.Failure == nil:
@@ -53,8 +60,8 @@ func buildJobNotes(job placement.JobView) []*pb.Note {
 	return notes
 }
 
-// buildRetryWarnings returns a warning about retrying an ended job. It returns nil if a retry would simply run the missing
-// work.
+// buildRetryWarnings returns a warning about retrying an ended job. It returns nil if a retry would simply run the
+// missing work.
 func buildRetryWarnings(j *state.Job) []*pb.Note {
 	switch {
 	case j.NeedsRebuild():
@@ -64,13 +71,15 @@ func buildRetryWarnings(j *state.Job) []*pb.Note {
 	case j.HasLocalOutputs():
 		return []*pb.Note{note.RetryStartsOver.New()}
 	}
-	stage, _ := j.LastStageRepeatingCalls()
-	if stage == 0 && j.RetryAppendsToPipeline() {
+
+	repeatingStage, _ := j.LastStageRepeatingCalls()
+	repeatsCalls := repeatingStage != 0
+	if !repeatsCalls && j.RetryAppendsToPipeline() {
 		return []*pb.Note{note.RetryAppends.New()}
 	}
 	// No warning is needed if no call is repeated. That includes a done job in which each program invocation writes its
 	// own output file, because a retry keeps these files.
-	if stage == 0 || j.Phase == state.PhaseDone && jobspec.NamingStage(DecodeSpec(j.EncodedSpec)) != nil {
+	if !repeatsCalls || j.Phase == state.PhaseDone && jobspec.NamingStage(DecodeSpec(j.EncodedSpec)) != nil {
 		return nil
 	}
 	return []*pb.Note{note.RetryRepeats.New()}

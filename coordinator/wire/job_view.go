@@ -17,6 +17,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
+// This file builds the Job message that clients see from the ledger's view of a job. The view shares its messages with
+// the ledger, so they are copied before they are changed. job_notes.go and job_failure.go add the notes and failure.
+
 // maxSkippedRecordsShown is how many skipped records a job shows.
 const maxSkippedRecordsShown = 20
 
@@ -47,16 +50,17 @@ func JobToProto(view placement.JobView, id string) *pb.Job {
 		HasEarlierResult:   view.WasRetryRolledBack(),
 		Incomplete:         view.IsResultIncomplete(),
 	}
-	// Remove the notes from the counters, because j.Notes already has them.
+
+	// Remove the notes from the counters and the stream's status, because j.Notes already has them.
 	if len(j.Stats.Counters.GetNotes()) > 0 {
 		j.Stats.Counters = model.ShallowCopy(j.Stats.Counters)
 		j.Stats.Counters.Notes = nil
 	}
-	// Remove the notes from the stream's status, because j.Notes already has them.
 	if len(j.Stats.Stream.GetNotes()) > 0 {
 		j.Stats.Stream = model.ShallowCopy(j.Stats.Stream)
 		j.Stats.Stream.Notes = nil
 	}
+
 	if view.Settings.FinishBy > 0 {
 		j.FinishBy = TimeToProto(model.Time(view.Settings.FinishBy))
 	}
@@ -67,6 +71,7 @@ func JobToProto(view placement.JobView, id string) *pb.Job {
 	if view.IsRetainedForBookmark() || view.IsStreamAwaitingRetry() {
 		j.Expires = nil
 	}
+
 	if view.Phase == state.PhaseDone && view.ResultStage() != nil {
 		j.ResultBytes = view.ResultStage().OutputBytes
 	}
@@ -82,25 +87,32 @@ func JobToProto(view placement.JobView, id string) *pb.Job {
 
 // jobBookmarkToProto returns the value of Job.bookmark.
 func jobBookmarkToProto(j *state.Job) *pb.JobBookmark {
-	draft := j.Plan.GetBookmark()
-	if draft == nil {
+	bookmark := j.Plan.GetBookmark()
+	if bookmark == nil {
 		return nil
 	}
 	// The job is being planned again for a retry, so the commit in its old plan no longer applies.
 	if n, unfinished := j.FirstIncompleteStage(); unfinished != nil && n == 0 {
 		return nil
 	}
+
 	return &pb.JobBookmark{
-		Id: draft.Marker.GetId(), Commit: draft.Marker.GetTag(), Receipt: draft.Receipt,
-		NothingNew: draft.NothingNew, ReplacesResult: draft.ReplacesResult, StartsOver: draft.StartsOver, ReplacedCommits: j.ReplacedCommitTags(),
-		NeedsConfirmation: j.ResultStageIndex() > 0 && !draft.Committed, LeavesInput: j.HasSkippedInput(),
-		KeepsJob: j.IsRetainedForBookmark() && j.CanRetryDeadLetters(),
+		Id:                bookmark.Marker.GetId(),
+		Commit:            bookmark.Marker.GetTag(),
+		Receipt:           bookmark.Receipt,
+		NothingNew:        bookmark.NothingNew,
+		ReplacesResult:    bookmark.ReplacesResult,
+		StartsOver:        bookmark.StartsOver,
+		ReplacedCommits:   j.ReplacedCommitTags(),
+		NeedsConfirmation: j.ResultStageIndex() > 0 && !bookmark.Committed,
+		LeavesInput:       j.HasSkippedInput(),
+		KeepsJob:          j.IsRetainedForBookmark() && j.CanRetryDeadLetters(),
 	}
 }
 
 func jobStatsToProto(job placement.JobView) *pb.JobStats {
 	s := statsAcrossRounds(job)
-	m := &pb.JobStats{
+	stats := &pb.JobStats{
 		BatchesDone:    s.FinishedBatches,
 		BatchesRunning: s.ActiveLeases,
 		PositionsDone:  int64(s.WorkDone),
@@ -122,16 +134,17 @@ func jobStatsToProto(job placement.JobView) *pb.JobStats {
 		Skipped:        firstSkippedRecords(slices.Concat(job.SkippedRecordReports, job.FailedRecordReports)),
 		SlotTime:       s.SlotTime.Proto(),
 	}
+
 	if s.MeanBatchTime > 0 {
-		m.RecordsPerSecond = s.MeanBatchRecords / s.MeanBatchTime.Seconds()
+		stats.RecordsPerSecond = s.MeanBatchRecords / s.MeanBatchTime.Seconds()
 	}
 	if s.FinishedBatches > 0 {
-		m.DelayTime = durationpb.New(s.Elapsed / time.Duration(s.FinishedBatches))
+		stats.DelayTime = durationpb.New(s.Elapsed / time.Duration(s.FinishedBatches))
 	}
 	if s.TimeLeft >= 0 && !job.Phase.HasEnded() {
-		m.Remaining = durationpb.New(s.TimeLeft)
+		stats.Remaining = durationpb.New(s.TimeLeft)
 	}
-	return m
+	return stats
 }
 
 // firstSkippedRecords returns the first bad records that workers reported.
@@ -150,10 +163,11 @@ func TimeToProto(t model.Time) *timestamppb.Timestamp {
 
 // outputFileFormatName returns the value of Job.file_format.
 func outputFileFormatName(job placement.JobView) string {
-	f := job.Plan.GetFileEncoding().GetFormat()
-	if f == pb.Format_FORMAT_UNSPECIFIED || f == pb.Format_FORMAT_LINES || job.Plan.GetOutputTable() != nil {
+	format := job.Plan.GetFileEncoding().GetFormat()
+	isUnnamed := format == pb.Format_FORMAT_UNSPECIFIED || format == pb.Format_FORMAT_LINES
+	if isUnnamed || job.Plan.GetOutputTable() != nil {
 		return ""
 	}
 	compression, _ := jobspec.CompressionOf(job.Plan.GetPartExtension())
-	return jobspec.ShortName(f) + jobspec.CompressionSuffix(compression)
+	return jobspec.ShortName(format) + jobspec.CompressionSuffix(compression)
 }

@@ -6,6 +6,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// An iterative job repeats some of its stages in rounds, up to a maximum. The ledger measures progress only within the
+// current round, so this file rescales it to the whole iteration.
+
 // positionsPerRound is how many positions each round contributes to a job's progress.
 const positionsPerRound = 1000
 
@@ -17,11 +20,14 @@ func statsAcrossRounds(job placement.JobView) placement.JobStats {
 	if s.WorkTotal == 0 || step == nil {
 		return s
 	}
+
 	currentRoundShare := float64(s.WorkDone) / float64(s.WorkTotal)
+	roundsDone := float64(job.CurrentRound(step)-1) + currentRoundShare
 	// Subtract 1, because the last step of the round has not run yet.
-	s.WorkDone = max(roundsToPositions(float64(job.CurrentRound(step)-1)+currentRoundShare)-1, 0)
+	s.WorkDone = max(roundsToPositions(roundsDone)-1, 0)
 	s.WorkTotal = roundsToPositions(float64(step.GetMaxRounds()))
-	s.TimeLeft = -1
+
+	s.TimeLeft = -1 // unknown
 	if s.WorkDone > 0 && !step.GetUntil() {
 		s.TimeLeft = s.EstimateTimeForWork(float64(s.WorkTotal-s.WorkDone) / float64(s.WorkDone))
 	}

@@ -19,26 +19,35 @@ const (
 	maxStepTime         = 365 * 24 * time.Hour
 )
 
-// sanitizeStreamStatus returns a copy of a stream's status in which all lists, strings and numbers are cut down to their
+// sanitizeStreamStatus returns a copy of a stream's status in which all lists, strings and numbers are clamped to their
 // limits. It returns nil for nil.
 func sanitizeStreamStatus(s *pb.StreamStatus) *pb.StreamStatus {
 	if s == nil {
 		return nil
 	}
+
 	sanitized := &pb.StreamStatus{
-		Lag: clampDuration(s.Lag, math.MaxInt64), Target: clampDuration(s.Target, math.MaxInt64),
-		Watermark: validTimestampOrNil(s.Watermark), HeldBackBy: protocol.Clip(s.HeldBackBy, protocol.MaxProgressBytes),
-		LateRecords:  min(max(s.LateRecords, 0), maxMetricValue),
-		StateKeys:    min(max(s.StateKeys, 0), maxMetricValue),
-		StateBytes:   min(max(s.StateBytes, 0), maxMetricValue),
-		Checkpoint:   validTimestampOrNil(s.Checkpoint),
-		Visible:      validTimestampOrNil(s.Visible),
-		EpochRecords: clampFloat(s.EpochRecords, maxMetricValue),
-		EpochTime:    clampDuration(s.EpochTime, math.MaxInt64), EpochDelay: clampDuration(s.EpochDelay, math.MaxInt64),
-		WantedSlots: s.WantedSlots, Executors: s.Executors, Limit: knownEnumOrZero(s.Limit),
-		WantedRecords: s.WantedRecords, WantedInterval: clampDuration(s.WantedInterval, math.MaxInt64),
-		BadRecords: min(max(s.BadRecords, 0), maxMetricValue), Notes: protocol.ClipNotes(s.Notes, maxStreamNotes),
+		Lag:            clampDuration(s.Lag, math.MaxInt64),
+		Target:         clampDuration(s.Target, math.MaxInt64),
+		Watermark:      validTimestampOrNil(s.Watermark),
+		HeldBackBy:     protocol.Clip(s.HeldBackBy, protocol.MaxProgressBytes),
+		LateRecords:    clampMetric(s.LateRecords),
+		StateKeys:      clampMetric(s.StateKeys),
+		StateBytes:     clampMetric(s.StateBytes),
+		Checkpoint:     validTimestampOrNil(s.Checkpoint),
+		Visible:        validTimestampOrNil(s.Visible),
+		EpochRecords:   clampFloat(s.EpochRecords, maxMetricValue),
+		EpochTime:      clampDuration(s.EpochTime, math.MaxInt64),
+		EpochDelay:     clampDuration(s.EpochDelay, math.MaxInt64),
+		WantedSlots:    s.WantedSlots,
+		Executors:      s.Executors,
+		Limit:          knownEnumOrZero(s.Limit),
+		WantedRecords:  s.WantedRecords,
+		WantedInterval: clampDuration(s.WantedInterval, math.MaxInt64),
+		BadRecords:     clampMetric(s.BadRecords),
+		Notes:          protocol.ClipNotes(s.Notes, maxStreamNotes),
 	}
+
 	for _, p := range s.Partitions[:min(len(s.Partitions), maxStreamPartitions)] {
 		sanitized.Partitions = append(sanitized.Partitions, &pb.StreamPartition{
 			Name:      protocol.Clip(p.Name, protocol.MaxProgressBytes),
@@ -65,6 +74,8 @@ func validTimestampOrNil(t *timestamppb.Timestamp) *timestamppb.Timestamp {
 	}
 	return timestamppb.New(t.AsTime())
 }
+
+func clampMetric(n int64) int64 { return min(max(n, 0), maxMetricValue) }
 
 // clampFloat keeps a number between 0 and a limit. NaN becomes 0.
 func clampFloat(x, limit float32) float32 {

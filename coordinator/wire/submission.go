@@ -19,29 +19,38 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// BuildSubmittedEvent converts a user's request and its decoded client_options into a ledger event. The spec must be valid.
+// This file converts a submitted job for the ledger. The ledger stores the job's spec only in encoded form, so
+// everything that scheduling needs is extracted into JobSettings.
+
+// BuildSubmittedEvent converts a user's request and its decoded client_options into a ledger event. The spec must be
+// valid.
 func BuildSubmittedEvent(r *pb.SubmitJobRequest, client *workpb.ClientOptions, user string, groups ...string) ledger.JobSubmitted {
 	settings := SettingsFromSpec(r.GetSpec())
 	settings.User = user
 	settings.Groups = groups
-	settings.DefaultTitle, settings.Identity = SummarizeSpec(r.GetSpec()), jobspec.IdentityOf(r, client)
-	settings.Retention = model.DurationOrNil(r.GetKeepFor().AsDuration())
-	if r.GetFinishBy() != nil {
-		settings.FinishBy = r.GetFinishBy().AsTime().UnixNano()
-	}
-	settings.ReadOnce = r.KeepFor != nil && settings.Retention == nil
+	settings.DefaultTitle = SummarizeSpec(r.GetSpec())
+	settings.Identity = jobspec.IdentityOf(r, client)
 	settings.NoAsyncFunctions = client.GetNoAsyncFunctions()
 	settings.CanReread = client.GetCanReread()
 	settings.ReplacesFile = client.GetReplacesFile()
+	if r.GetFinishBy() != nil {
+		settings.FinishBy = r.GetFinishBy().AsTime().UnixNano()
+	}
+
+	// Decide how long the result is kept. An explicit keep_for of zero means that it can be read only once.
+	settings.Retention = model.DurationOrNil(r.GetKeepFor().AsDuration())
+	settings.ReadOnce = r.KeepFor != nil && settings.Retention == nil
 	settings.Unordered = r.GetSpec().GetSink().GetUnordered() && jobspec.GoesToClient(r.GetSpec().GetSink())
 	if settings.Unordered && !settings.ReadOnce {
 		settings.ReadOnce = true
 		settings.RetainBytes = maxRetainedUnorderedBytes
 	}
+
 	if r.GetKey() != "" {
 		settings.RequestId = r.GetRequestId()
 	}
 	settings.RequestHash = hashSubmission(r)
+
 	var firstStepNeeds needs.Sum
 	if stages := jobspec.Stages(r.GetSpec()); len(stages) > 0 && !r.GetPlanOnly() {
 		firstStepNeeds = needs.Sum{CPUs: int(stages[0].GetCpus()), MemoryBytes: stages[0].GetMemoryBytes()}
@@ -61,7 +70,10 @@ func BuildSubmittedEvent(r *pb.SubmitJobRequest, client *workpb.ClientOptions, u
 // what a retry may change, such as code and variables.
 func hashSubmission(r *pb.SubmitJobRequest) uint64 {
 	return HashRequest(&pb.SubmitJobRequest{
-		Spec: r.GetSpec(), Uploads: r.GetUploads(), PlanOnly: r.GetPlanOnly(), Replaces: r.GetReplaces(),
+		Spec:     r.GetSpec(),
+		Uploads:  r.GetUploads(),
+		PlanOnly: r.GetPlanOnly(),
+		Replaces: r.GetReplaces(),
 	})
 }
 
@@ -71,12 +83,12 @@ func HashRequest(request proto.Message) uint64 {
 	return binary.BigEndian.Uint64(sum[:])
 }
 
-// maxRetainedUnorderedBytes limits how many bytes of an unordered result are kept after the client has read them. They are
-// kept so that the job can be retried.
+// maxRetainedUnorderedBytes limits how many bytes of an unordered result are kept after the client has read them. They
+// are kept so that the job can be retried.
 const maxRetainedUnorderedBytes = 256 << 20
 
-// BuildJobRevision converts a job's changed spec and uploads to the form that the ledger stores. If the spec is too large
-// for the ledger, the second result holds the fields that Shorten has removed.
+// BuildJobRevision converts a job's changed spec and uploads to the form that the ledger stores. If the spec is too
+// large for the ledger, the second result holds the fields that ExtractSpecOverflow has removed.
 func BuildJobRevision(old *facts.JobSettings, spec *pb.JobSpec, files []*pb.Upload) (r *facts.JobRevision, overflow []byte) {
 	s := model.ShallowCopy(old)
 	revised := SettingsFromSpec(spec)
@@ -92,6 +104,7 @@ func BuildJobRevision(old *facts.JobSettings, spec *pb.JobSpec, files []*pb.Uplo
 	s.DefaultTitle = SummarizeSpec(spec)
 	s.SpecOverflow = nil
 	s.NoAsyncFunctions = false
+
 	e := ledger.JobSubmitted{Settings: s, Spec: model.MustMarshal(spec), Uploads: encodeUploads(files)}
 	overflow = ExtractSpecOverflow(&e, &pb.SubmitJobRequest{Spec: spec, Uploads: files})
 	return &facts.JobRevision{Settings: s, Spec: e.Spec, Uploads: e.Uploads, Retries: spec.Retries}, overflow
@@ -118,6 +131,7 @@ func SettingsFromSpec(spec *pb.JobSpec) *facts.JobSettings {
 	if spec.Retries != nil {
 		s.MaxAttempts = spec.GetRetries() + 1
 	}
+
 	// A stream applies the delay to each record itself, so the ledger doesn't delay the job. By default, a stream
 	// has no limit on retries or bad records.
 	if spec.GetFollow() != nil {
@@ -134,25 +148,25 @@ func SettingsFromSpec(spec *pb.JobSpec) *facts.JobSettings {
 // queries, and needs the job's functions to ask for their columns. It also requires the job's programs, so that it
 // sees the files as the workers that run these programs do.
 func processorsNeededToPlan(spec *pb.JobSpec) []string {
-	var requires []string
+	var processors []string
 	for _, s := range jobspec.Stages(spec) {
 		switch p := s.GetProcessor().(type) {
 		case *pb.Stage_Sql, *pb.Stage_Repeat:
-			requires = append(requires, "sql")
+			processors = append(processors, "sql")
 		case *pb.Stage_Function:
-			requires = append(requires, "function:"+p.Function)
+			processors = append(processors, "function:"+p.Function)
 		case *pb.Stage_Command:
-			requires = append(requires, "command:"+commandProgramName(s))
+			processors = append(processors, "command:"+commandProgramName(s))
 		case *pb.Stage_Python:
-			requires = append(requires, jobspec.PythonProcessor(s.GetPythonOptions()))
+			processors = append(processors, jobspec.PythonProcessor(s.GetPythonOptions()))
 		}
 	}
-	slices.Sort(requires)
-	return slices.Compact(requires)
+	slices.Sort(processors)
+	return slices.Compact(processors)
 }
 
-// commandProgramName returns the name of the program that a command stage runs. Validation has already rejected any command
-// line that can't be split into words.
+// commandProgramName returns the name of the program that a command stage runs. Validation has already rejected any
+// command line that can't be split into words.
 func commandProgramName(s *pb.Stage) string {
 	argv, err := jobspec.CommandArgv(s.GetCommand(), s.GetCommandOptions())
 	if err != nil {

@@ -15,31 +15,41 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file encodes and decodes the spec and the list of uploads that the ledger keeps for each job. The ledger's state
+// must stay small, so the large fields of a large spec are moved to a separate object in the store, its overflow.
+
 // MaxInlineSpecBytes is the maximum size of a spec, including its list of uploads, that the ledger keeps in its own
-// state. See Shorten for larger specs.
+// state. See ExtractSpecOverflow for larger specs.
 const MaxInlineSpecBytes = 64 << 10
 
-// ExtractSpecOverflow removes the large fields from a submission event if its spec is too large for the ledger. It returns
-// these fields as an encoded JobContext, or nil if the spec is small enough. The coordinator itself needs none of
-// these fields, except for the uploads.
+// ExtractSpecOverflow removes the large fields from a submission event if its spec is too large for the ledger. It
+// returns these fields as an encoded JobContext, or nil if the spec is small enough. The coordinator itself needs none
+// of these fields, except for the uploads.
 func ExtractSpecOverflow(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
 	if len(e.Spec)+len(e.Uploads) <= MaxInlineSpecBytes {
 		return nil
 	}
+
 	inline := model.ShallowCopy(r.GetSpec())
 	overflow := &pb.JobSpec{
-		Source: inline.Source, Stages: inline.Stages, Tables: inline.Tables, TableOptions: inline.TableOptions, Params: inline.Params,
+		Source:       inline.Source,
+		Stages:       inline.Stages,
+		Tables:       inline.Tables,
+		TableOptions: inline.TableOptions,
+		Params:       inline.Params,
 	}
 	inline.Source = nil
 	inline.Stages = nil
 	inline.Tables = nil
 	inline.TableOptions = nil
 	inline.Params = nil
+
 	encoded := model.MustMarshal(&workpb.JobContext{Spec: overflow, Uploads: r.GetUploads()})
 	sum := sha256.Sum256(encoded)
 	e.Settings.SpecOverflow = &facts.StoredSpec{
-		ObjectBytes: int64(len(encoded)), Sha256: sum[:],
-		StageBytes: int64(proto.Size(&pb.JobSpec{Stages: overflow.Stages, Params: overflow.Params})),
+		ObjectBytes: int64(len(encoded)),
+		Sha256:      sum[:],
+		StageBytes:  int64(proto.Size(&pb.JobSpec{Stages: overflow.Stages, Params: overflow.Params})),
 	}
 	e.Spec = model.MustMarshal(inline)
 	e.Uploads = nil
@@ -54,10 +64,10 @@ func encodeUploads(files []*pb.Upload) []byte {
 	return model.MustMarshal(&workpb.JobContext{Uploads: files})
 }
 
-// DecodeUploads decodes the uploads that Submission encoded.
+// DecodeUploads decodes the uploads that BuildSubmittedEvent encoded.
 func DecodeUploads(b []byte) []*pb.Upload { return mustUnmarshal[workpb.JobContext](b).GetUploads() }
 
-// DecodeSpec decodes the spec that Submission encoded.
+// DecodeSpec decodes the spec that BuildSubmittedEvent encoded.
 func DecodeSpec(b []byte) *pb.JobSpec { return mustUnmarshal[pb.JobSpec](b) }
 
 // mustUnmarshal decodes a message that model.MustMarshal has encoded.

@@ -20,8 +20,8 @@ const (
 	maxTitleBytes = 100
 	// maxTitleParamBytes limits a parameter's value in a title, in bytes.
 	maxTitleParamBytes = 30
-	// maxTitleSourceBytes is how many bytes of a stage's text are read to make a title. It exceeds maxTitleBytes because much
-	// of the text may be indentation.
+	// maxTitleSourceBytes is how many bytes of a stage's text are read to make a title. It exceeds maxTitleBytes
+	// because much of the text may be indentation.
 	maxTitleSourceBytes = 1_000
 )
 
@@ -34,26 +34,30 @@ func JobTitle(j *state.Job) string {
 	return protocol.Clip(string(name), maxTitleBytes)
 }
 
-// SummarizeSpec returns a one-line summary of a job: its parameters and the text of its stages, shortened and with secrets
-// masked. It returns "" for a job with a name, which needs no summary.
+// SummarizeSpec returns a one-line summary of a job: its parameters and the text of its stages, shortened and with
+// secrets masked. It returns "" for a job with a name, which needs no summary.
 func SummarizeSpec(spec *pb.JobSpec) string {
 	if spec.GetName() != "" {
 		return ""
 	}
 	secrets := mask.Of(spec)
+
 	var stages []string
 	for _, s := range jobspec.Stages(spec) {
-		_, function := path.Split(s.GetPython())
-		if text, _ := secrets.Start(cmp.Or(s.GetSql(), s.GetCommand(), s.GetFunction(), function), maxTitleSourceBytes); text != "" {
+		_, pythonFunction := path.Split(s.GetPython())
+		code := cmp.Or(s.GetSql(), s.GetCommand(), s.GetFunction(), pythonFunction)
+		if text, _ := secrets.Start(code, maxTitleSourceBytes); text != "" {
 			stages = append(stages, strings.Join(strings.Fields(text), " "))
 		}
 	}
+
 	var words []string
 	params := mask.Message(secrets, &pb.JobSpec{Params: spec.GetParams()}).GetParams()
 	for _, name := range slices.Sorted(maps.Keys(params)) {
 		words = append(words, strings.Fields(name+"="+protocol.Clip(params[name], maxTitleParamBytes))...)
 	}
 	words = append(words, cmp.Or(strings.Join(stages, " | "), "copy"))
+
 	line, _ := secrets.Start(strings.Join(words, " "), maxTitleBytes)
 	return line
 }

@@ -18,19 +18,22 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// BuildAttachedEvent converts an Attach message into a ledger event. It modifies the message's leases and outcomes in place.
+// BuildAttachedEvent converts an Attach message into a ledger event. It modifies the message's leases and outcomes in
+// place.
 func BuildAttachedEvent(a *workpb.Attach) ledger.WorkerAttached {
-	for _, held := range a.GetLeases() {
-		held.Kind = knownEnumOrZero(held.Kind)
+	for _, lease := range a.GetLeases() {
+		lease.Kind = knownEnumOrZero(lease.Kind)
 	}
 	for _, o := range a.GetOutcomes() {
 		sanitizeOutcome(o, model.WorkerID(a.GetWorker()))
 	}
+
 	crash := a.GetLastCrash()
 	timeLeft := a.GetTimeLeft().AsDuration()
 	if a.GetTimeLeft() != nil {
-		timeLeft = min(max(timeLeft, 1), maxAllocationTimeLeft)
+		timeLeft = min(max(timeLeft, 1), maxAllocationTimeLeft) // at least 1, because 0 means no limit
 	}
+
 	return ledger.WorkerAttached{Leases: a.GetLeases(), Outcomes: a.GetOutcomes(), Hello: workers.Hello{
 		ID:                 model.WorkerID(a.GetWorker()),
 		Session:            model.SessionID(a.GetSession()),
@@ -61,34 +64,33 @@ const maxAllocationTimeLeft = 10 * 365 * 24 * time.Hour
 // maxCrashReasonBytes limits the length of the text that explains a worker's crash.
 const maxCrashReasonBytes = 500
 
-// maxCreditPerMessage limits how many leases a worker can ask for in one message. The limit is needed because the ledger
-// grants all of these leases in a single step. No worker can hold more leases than this anyway.
+// maxCreditPerMessage limits how many leases a worker can ask for in one message. The limit is needed because the
+// ledger grants all of these leases in a single step. No worker can hold more leases than this anyway.
 const maxCreditPerMessage = 100_000
 
-// EventsFromSessionRequest converts a worker's message into ledger events, and may modify the message. The order of the events
-// matters. The heartbeat comes first, so that it renews the leases. A drain comes before the outcomes, so that the
-// draining worker gets no new work in their place.
+// EventsFromSessionRequest converts a worker's message into ledger events, and may modify the message. The order of the
+// events matters. The heartbeat comes first, so that it renews the leases. A drain comes before the outcomes, so that
+// the draining worker gets no new work in their place.
 func EventsFromSessionRequest(worker model.WorkerID, session model.SessionID, r *workpb.SessionRequest) (events []ledger.Event) {
 	if h := r.GetHeartbeat(); h != nil {
 		for i, p := range h.Progress {
-			h.Progress[i] = &workpb.Progress{
-				Fence: model.FenceFromProto(p.Fence).Proto(), Records: p.Records, Bytes: p.Bytes,
-				Status:       protocol.Clip(p.Status, protocol.MaxProgressBytes),
-				SlowRecord:   protocol.Clip(p.SlowRecord, protocol.MaxProgressBytes),
-				FractionDone: clampFloat(p.FractionDone, 1), Stream: sanitizeStreamStatus(p.Stream),
-				InputName: protocol.Clip(p.InputName, protocol.MaxProgressBytes), CurrentCall: protocol.ClipItem(p.CurrentCall),
-				Programs: protocol.ClipPrograms(p.Programs), ReturnedFrom: p.ReturnedFrom, LinkWait: sanitizeLinkWait(p.LinkWait, maxAllocationTimeLeft),
-			}
+			h.Progress[i] = sanitizeProgress(p)
 		}
 		events = append(events, ledger.HeartbeatReceived{
-			Worker: worker, Session: session, Sequence: h.Sequence, Progress: h.Progress,
-			DiskFull: h.DiskFull, UsedCores: clampFloat(h.UsedCores, maxMetricValue), UsedMemoryBytes: max(h.UsedMemoryBytes, 0),
+			Worker:               worker,
+			Session:              session,
+			Sequence:             h.Sequence,
+			Progress:             h.Progress,
+			DiskFull:             h.DiskFull,
+			UsedCores:            clampFloat(h.UsedCores, maxMetricValue),
+			UsedMemoryBytes:      max(h.UsedMemoryBytes, 0),
 			RefusesShuffleCopies: h.RefusesCopies,
 		})
 	}
 	if r.GetIsDraining() {
 		events = append(events, ledger.WorkerDrainStarted{Worker: worker, Session: session})
 	}
+
 	for _, o := range r.GetOutcomes() {
 		sanitizeOutcome(o, worker)
 	}
@@ -98,9 +100,13 @@ func EventsFromSessionRequest(worker model.WorkerID, session model.SessionID, r 
 	for _, job := range r.GetMigratedJobs()[:min(len(r.GetMigratedJobs()), maxCreditPerMessage)] {
 		events = append(events, ledger.OutputsMigrated{Worker: worker, Session: session, Job: model.JobID(job)})
 	}
+
 	if c := r.GetCredit(); c != nil {
 		events = append(events, ledger.CreditGranted{
-			Worker: worker, Session: session, Leases: int(min(c.GetLeases(), maxCreditPerMessage)), MaxPrefetchDuration: max(c.GetMaxPrefetchDuration().AsDuration(), 0),
+			Worker:              worker,
+			Session:             session,
+			Leases:              int(min(c.GetLeases(), maxCreditPerMessage)),
+			MaxPrefetchDuration: max(c.GetMaxPrefetchDuration().AsDuration(), 0),
 		})
 	}
 	for _, p := range r.GetPermitRequests()[:min(len(r.GetPermitRequests()), maxCreditPerMessage)] {
@@ -115,7 +121,25 @@ func EventsFromSessionRequest(worker model.WorkerID, session model.SessionID, r 
 	return events
 }
 
-// clampDuration clamps a reported duration to the range from 0 to whole, which is usually the attempt's total time.
+// sanitizeProgress returns a copy of a lease's progress in which all values are clamped to their limits.
+func sanitizeProgress(p *workpb.Progress) *workpb.Progress {
+	return &workpb.Progress{
+		Fence:        model.FenceFromProto(p.Fence).Proto(),
+		Records:      p.Records,
+		Bytes:        p.Bytes,
+		Status:       protocol.Clip(p.Status, protocol.MaxProgressBytes),
+		SlowRecord:   protocol.Clip(p.SlowRecord, protocol.MaxProgressBytes),
+		FractionDone: clampFloat(p.FractionDone, 1),
+		Stream:       sanitizeStreamStatus(p.Stream),
+		InputName:    protocol.Clip(p.InputName, protocol.MaxProgressBytes),
+		CurrentCall:  protocol.ClipItem(p.CurrentCall),
+		Programs:     protocol.ClipPrograms(p.Programs),
+		ReturnedFrom: p.ReturnedFrom,
+		LinkWait:     sanitizeLinkWait(p.LinkWait, maxAllocationTimeLeft),
+	}
+}
+
+// clampDuration clamps a reported duration to the range from 0 to limit, which is usually the attempt's total time.
 // It returns nil for nil.
 func clampDuration(d *durationpb.Duration, limit time.Duration) *durationpb.Duration {
 	if d == nil {
@@ -137,14 +161,19 @@ func sanitizeLinkWait(wait *workpb.LinkWait, limit time.Duration) *workpb.LinkWa
 	return sanitized
 }
 
-// knownEnumOrZero returns e if this version of Millrace knows that enum value. Otherwise it returns 0, the unspecified
-// value.
-func knownEnumOrZero[E interface {
+// protoEnum is the constraint for generated enum types.
+type protoEnum interface {
 	~int32
 	protoreflect.Enum
-}](e E) E {
+}
+
+// knownEnumOrZero returns e if this version of Millrace knows that enum value. Otherwise it returns 0, the unspecified
+// value.
+func knownEnumOrZero[E protoEnum](e E) E {
 	if e.Descriptor().Values().ByNumber(e.Number()) == nil {
 		return 0
 	}
 	return e
 }
+
+func isKnownEnum[E protoEnum](e E) bool { return knownEnumOrZero(e) == e }

@@ -17,10 +17,16 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
+// An outcome is a worker's report on one attempt at a batch. The ledger logs parts of it and keeps them in memory, so
+// a faulty or newer worker must not be able to put anything unbounded or unknown there. Measurements are clamped
+// silently. An invalid output or plan, in contrast, turns the outcome into a failure.
+//
+// To drop unknown protobuf fields, a message is overwritten with a literal that lists the known ones.
+
 // maxReportedNameBytes limits how much of an invalid object name is quoted in an error message.
 const maxReportedNameBytes = 500
 
-// sanitizeOutcome sanitizes an outcome from a worker, in place. It cuts all values down to their limits. It drops
+// sanitizeOutcome sanitizes an outcome from a worker, in place. It clamps all values to their limits. It drops
 // unknown protobuf fields from the parts that the ledger keeps, but not from a plan. If the outcome's plan or
 // output is invalid, sanitizeOutcome turns the outcome into a failure.
 func sanitizeOutcome(o *workpb.Outcome, worker model.WorkerID) {
@@ -31,53 +37,25 @@ func sanitizeOutcome(o *workpb.Outcome, worker model.WorkerID) {
 	case model.ClassUnspecified, model.ClassCrashed:
 		o.Class = model.ClassRetryable
 	}
+
 	if r := o.Range; r != nil {
 		*r = pb.Range{Job: r.Job, Stage: r.Stage, From: r.From, To: r.To}
 	}
-	if d := o.Elapsed; d != nil {
-		elapsed := max(d.AsDuration(), 0)
-		*d = durationpb.Duration{Seconds: int64(elapsed / time.Second), Nanos: int32(elapsed % time.Second)}
-	}
-	o.LoadTime = clampDuration(o.LoadTime, o.Elapsed.AsDuration())
-	o.RateWait = clampDuration(o.RateWait, o.Elapsed.AsDuration())
-	o.LinkWait = sanitizeLinkWait(o.LinkWait, o.Elapsed.AsDuration())
-	o.RetryTime = clampDuration(o.RetryTime, o.Elapsed.AsDuration()-o.LoadTime.AsDuration())
-	o.RetriedError = protocol.Clip(o.RetriedError, protocol.MaxProgressBytes)
-	o.InputName = protocol.Clip(o.InputName, protocol.MaxProgressBytes)
-	o.NotableCalls = o.NotableCalls[:min(len(o.NotableCalls), protocol.MaxCallItems)]
-	for i, call := range o.NotableCalls {
-		o.NotableCalls[i] = protocol.ClipItem(call)
-	}
-	o.SeekTime = clampDuration(o.SeekTime, o.Elapsed.AsDuration()-o.LoadTime.AsDuration())
-	if o.Counters != nil {
-		sanitizeCounters(o.Counters)
-	}
-	for i, took := range o.StepTimes {
-		o.StepTimes[i] = clampDuration(took, maxStepTime)
-	}
-	if !model.IsSuccess(o.Class) || o.Kind != model.KindPlan && o.Kind != model.KindProcess {
+	sanitizeMeasurements(o)
+
+	mayHavePlan := o.Kind == model.KindPlan || o.Kind == model.KindProcess
+	if !model.IsSuccess(o.Class) || !mayHavePlan {
 		o.Plan = nil
 	}
 	if !model.IsSuccess(o.Class) {
 		return
 	}
-	var err error
-	shuffleServer := o.Output.GetShuffleServer()
-	partner := o.Output.GetPartner()
-	o.Output, err = sanitizeOutput(o.Output, o.Range, o.Fence)
-	if err == nil && o.DeadLetters != nil {
-		o.DeadLetters, err = sanitizeOutput(o.DeadLetters, output.Letters(o.Range), o.Fence)
-	}
-	if err == nil && shuffleServer != nil && o.Output.GetObject() != "" {
-		shuffleServer.Worker = string(worker)
-		err = setShuffleServers(o.Output, shuffleServer, partner)
-	}
-	if err == nil && o.EarlyStop != nil {
-		err = sanitizeEarlyStop(o)
-	}
-	if err != nil {
+
+	if err := sanitizeResults(o, worker); err != nil {
 		rejectOutcome(o, model.ClassRetryable, err)
-	} else if o.Plan != nil {
+		return
+	}
+	if o.Plan != nil {
 		o.Plan.Original = nil
 		if err := validateReportedPlan(o); err != nil {
 			rejectOutcome(o, model.ClassFatal, err)
@@ -85,11 +63,66 @@ func sanitizeOutcome(o *workpb.Outcome, worker model.WorkerID) {
 	}
 }
 
+// sanitizeMeasurements clamps an outcome's durations, counters and diagnostic texts.
+func sanitizeMeasurements(o *workpb.Outcome) {
+	if d := o.Elapsed; d != nil {
+		clamped := max(d.AsDuration(), 0)
+		*d = durationpb.Duration{Seconds: int64(clamped / time.Second), Nanos: int32(clamped % time.Second)}
+	}
+	elapsed := o.Elapsed.AsDuration()
+	o.LoadTime = clampDuration(o.LoadTime, elapsed)
+	o.RateWait = clampDuration(o.RateWait, elapsed)
+	o.LinkWait = sanitizeLinkWait(o.LinkWait, elapsed)
+	elapsedAfterLoad := elapsed - o.LoadTime.AsDuration()
+	o.RetryTime = clampDuration(o.RetryTime, elapsedAfterLoad)
+	o.SeekTime = clampDuration(o.SeekTime, elapsedAfterLoad)
+	for i, stepTime := range o.StepTimes {
+		o.StepTimes[i] = clampDuration(stepTime, maxStepTime)
+	}
+
+	o.RetriedError = protocol.Clip(o.RetriedError, protocol.MaxProgressBytes)
+	o.InputName = protocol.Clip(o.InputName, protocol.MaxProgressBytes)
+	o.NotableCalls = o.NotableCalls[:min(len(o.NotableCalls), protocol.MaxCallItems)]
+	for i, call := range o.NotableCalls {
+		o.NotableCalls[i] = protocol.ClipItem(call)
+	}
+	if o.Counters != nil {
+		sanitizeCounters(o.Counters)
+	}
+}
+
+// sanitizeResults validates what a successful attempt has produced: its output, its dead letters and any early stop.
+func sanitizeResults(o *workpb.Outcome, worker model.WorkerID) (err error) {
+	// Read the shuffle servers first, because sanitizeOutput drops them.
+	producer, partner := o.Output.GetShuffleServer(), o.Output.GetPartner()
+	o.Output, err = sanitizeOutput(o.Output, o.Range, o.Fence)
+	if err != nil {
+		return err
+	}
+	if o.DeadLetters != nil {
+		o.DeadLetters, err = sanitizeOutput(o.DeadLetters, output.Letters(o.Range), o.Fence)
+		if err != nil {
+			return err
+		}
+	}
+
+	if producer != nil && o.Output.GetObject() != "" {
+		producer.Worker = string(worker)
+		if err := setShuffleServers(o.Output, producer, partner); err != nil {
+			return err
+		}
+	}
+	if o.EarlyStop != nil {
+		return sanitizeEarlyStop(o)
+	}
+	return nil
+}
+
 // maxPostponedRetryDelay limits the pause before a postponed retry.
 const maxPostponedRetryDelay = time.Minute
 
-// sanitizeEarlyStop validates the position at which a batch has stopped early. It returns an error if that position lies
-// outside the batch, or if the batch has made no progress.
+// sanitizeEarlyStop validates the position at which a batch has stopped early. It returns an error if that position
+// lies outside the batch, or if the batch has made no progress.
 func sanitizeEarlyStop(o *workpb.Outcome) error {
 	s := o.EarlyStop
 	from := o.Range.GetFrom()
@@ -99,8 +132,9 @@ func sanitizeEarlyStop(o *workpb.Outcome) error {
 	}
 	s.Failure = protocol.ClipFailure(s.Failure)
 	s.FailedCall = protocol.ClipItem(s.FailedCall)
+
 	valid := from < s.Position && s.Position < to
-	if s.Failure != nil {
+	if s.Failure != nil { // the failed range may begin at the batch's first position
 		valid = from <= s.Position && s.Position < s.FailedTo && s.FailedTo <= to
 	}
 	if !valid || o.Kind != model.KindProcess {
@@ -128,7 +162,8 @@ func sanitizeOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.O
 	data := m.GetInlineData()
 	var points []*workpb.SeekPoint
 	// Compute the count here instead of trusting the worker, because readers allocate memory based on it.
-	count := int64(1)
+	batchCount := int64(1)
+
 	switch {
 	case object != "":
 		if expected := output.Name(r, f); object != expected {
@@ -143,13 +178,21 @@ func sanitizeOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.O
 	case len(data) > maxInlineOutputBytes:
 		return nil, fmt.Errorf("the output has %d bytes in the outcome; at most %d are allowed", len(data), maxInlineOutputBytes)
 	default:
-		if count, err = output.Count(data); err != nil {
+		if batchCount, err = output.Count(data); err != nil {
 			return nil, err
 		}
 	}
+
 	*m = workpb.Output{
-		Kind: knownEnumOrZero(m.Kind), Bytes: max(m.Bytes, 0), Records: max(m.Records, 0), BatchCount: count,
-		Object: object, ObjectBytes: max(m.ObjectBytes, 0), InlineData: data, SeekPoints: points, IndexBytes: max(m.IndexBytes, 0),
+		Kind:        knownEnumOrZero(m.Kind),
+		Bytes:       max(m.Bytes, 0),
+		Records:     max(m.Records, 0),
+		BatchCount:  batchCount,
+		Object:      object,
+		ObjectBytes: max(m.ObjectBytes, 0),
+		InlineData:  data,
+		SeekPoints:  points,
+		IndexBytes:  max(m.IndexBytes, 0),
 	}
 	return m, nil
 }
@@ -182,26 +225,28 @@ func normalizeIPAddress(text string) string {
 	return address.String()
 }
 
-// validateReportedPlan rejects a plan if its file list belongs to another lease, or if it has an enum value that this version
-// doesn't know. The ledger checks the rest of the plan.
+// validateReportedPlan rejects a plan if its file list belongs to another lease, or if it has an enum value that this
+// version doesn't know. The ledger checks the rest of the plan.
 func validateReportedPlan(o *workpb.Outcome) error {
 	list := o.Plan.FileList
 	expected := output.FileListName(o.Range, o.Fence)
 	if list != nil && list.Object != expected {
 		return fmt.Errorf("the plan's files are listed in the object %s; that of its lease would be %s", protocol.Clip(list.Object, maxReportedNameBytes), expected)
 	}
-	if unit := list.GetUnit(); knownEnumOrZero(unit) != unit {
+
+	if unit := list.GetUnit(); !isKnownEnum(unit) {
 		return fmt.Errorf("the files have a unit of number %d: the worker that planned them is newer than its coordinator", unit)
 	}
 	for _, f := range o.Plan.Fragments {
-		if knownEnumOrZero(f.Unit) != f.Unit {
+		if !isKnownEnum(f.Unit) {
 			return fmt.Errorf("fragment %s has a unit of number %d: the worker that planned it is newer than its coordinator", f.Path, f.Unit)
 		}
 	}
-	unknownMode := func(r *workpb.StageRead) bool { return knownEnumOrZero(r.Mode) != r.Mode }
+
+	hasUnknownMode := func(r *workpb.StageRead) bool { return !isKnownEnum(r.Mode) }
 	for _, s := range o.Plan.Stages {
-		if knownEnumOrZero(s.Input) != s.Input || knownEnumOrZero(s.Output) != s.Output ||
-			knownEnumOrZero(s.Cut.GetRule()) != s.Cut.GetRule() || slices.ContainsFunc(s.Reads, unknownMode) {
+		isKnown := isKnownEnum(s.Input) && isKnownEnum(s.Output) && isKnownEnum(s.Cut.GetRule())
+		if !isKnown || slices.ContainsFunc(s.Reads, hasUnknownMode) {
 			return fmt.Errorf("stage %s has an input, output or cut that is not known: the worker that planned it is newer than its coordinator", s.Name)
 		}
 	}
@@ -219,9 +264,16 @@ func sanitizeCounters(c *pb.Counters) {
 			}
 		}
 	}
+
 	*c = pb.Counters{
-		RecordsIn: max(c.RecordsIn, 0), BytesIn: max(c.BytesIn, 0), RecordsOut: max(c.RecordsOut, 0), BytesOut: max(c.BytesOut, 0),
-		RecordsSkipped: max(c.RecordsSkipped, 0), RecordsRepeated: max(c.RecordsRepeated, 0), FilesOut: max(c.FilesOut, 0), Custom: custom,
-		Notes: protocol.ClipNotes(c.Notes, note.MaxGathered+1),
+		RecordsIn:       max(c.RecordsIn, 0),
+		BytesIn:         max(c.BytesIn, 0),
+		RecordsOut:      max(c.RecordsOut, 0),
+		BytesOut:        max(c.BytesOut, 0),
+		RecordsSkipped:  max(c.RecordsSkipped, 0),
+		RecordsRepeated: max(c.RecordsRepeated, 0),
+		FilesOut:        max(c.FilesOut, 0),
+		Custom:          custom,
+		Notes:           protocol.ClipNotes(c.Notes, note.MaxGathered+1),
 	}
 }

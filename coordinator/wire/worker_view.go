@@ -1,7 +1,6 @@
 package wire
 
 import (
-	"cmp"
 	"strings"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -58,12 +57,14 @@ func timestampOrNil(t model.Time, skew model.Duration) *timestamppb.Timestamp {
 func MatchingWorkers(all []*pb.Worker, filter *pb.WorkerFilter) (matching []*pb.Worker) {
 	search := strings.ToLower(filter.GetSearch())
 	contains := func(text string) bool { return strings.Contains(strings.ToLower(text), search) }
+
 	for _, w := range all {
-		found := contains(w.Name) || contains(w.Host) || contains(w.Zone)
+		matchesSearch := contains(w.Name) || contains(w.Host) || contains(w.Zone)
 		for name, value := range w.Labels {
-			found = found || contains(name+"="+value)
+			matchesSearch = matchesSearch || contains(name+"="+value)
 		}
-		if found && w.State == cmp.Or(filter.GetState(), w.State) {
+		matchesState := filter.GetState() == pb.WorkerState_WORKER_STATE_UNSPECIFIED || w.State == filter.GetState()
+		if matchesSearch && matchesState {
 			matching = append(matching, w)
 		}
 	}

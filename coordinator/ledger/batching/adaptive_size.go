@@ -10,59 +10,75 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file sizes the batches of a stage that scans files, unless the user has fixed their size. Long batches lose much
+// work in a failure and leave slots idle at the end of the stage, whereas short batches waste time on overhead.
+// Layout.NextBatchEnd therefore proceeds in three steps:
+//
+//  1. desiredSize converts the worker's measured speed into a size, in positions.
+//  2. That size is clamped. The lower bound is raised if every batch repeats some work or writes shuffle data.
+//  3. adaptiveBatchEnd moves the batch's end to a nearby position at which the input may be cut.
+
 // Config holds the limits for batches whose size is chosen from the measured speed.
 type Config struct {
-	// TargetDuration is how long a batch should take. Toward the end of a stage, batches get shorter, down to Least.
+	// TargetDuration is how long a batch should take. Toward the end of a stage, batches shrink to MinDuration.
 	TargetDuration, MinDuration time.Duration
-	// InitialMaxBytes is the maximum batch size while the speed is still unknown, and Min is the minimum size during that
-	// time. Max is the maximum size at any time. All three are in bytes.
+	// InitialMaxBytes and InitialMinBytes bound the batch size while the speed is still unknown. MaxBytes is the
+	// maximum size at any time.
 	InitialMaxBytes, InitialMinBytes, MaxBytes int64
-	// InitialMaxRecords, InitialMinRecords and MaxRecords correspond to First, Min and Max, but count records. They apply to
-	// inputs that have no size in bytes: inline records and ranges.
+	// InitialMaxRecords, InitialMinRecords and MaxRecords are the same limits for inputs that have no size in bytes:
+	// inline records and ranges.
 	InitialMaxRecords, InitialMinRecords, MaxRecords int64
-	// MaxExchangeBatchBytes is the maximum size of a batch in a partitioned stage, in bytes. In a very large stage, batches may
+	// MaxExchangeBatchBytes is the maximum size of a batch in a partitioned stage. In a very large stage, batches may
 	// be twice this size.
 	MaxExchangeBatchBytes int64
-	// ShuffleBlockBytes is the target size of a piece, in bytes. A piece is the part of one keyed output that one consumer
-	// reads.
+	// ShuffleBlockBytes is the target size of a shuffle block: the part of one keyed output that one consumer reads.
 	ShuffleBlockBytes int64
-	// MaxMergeFanIn limits how many keyed outputs are merged into one. A round of merges is worthwhile only if it reduces
-	// the number of pieces by at least MinBlocksSavedByMerge.
+	// MaxMergeFanIn limits how many keyed outputs are merged into one. A round of merges is worthwhile only if it
+	// reduces the number of shuffle blocks by at least MinBlocksSavedByMerge.
 	MaxMergeFanIn, MinBlocksSavedByMerge int64
 	// MaxFiles bounds the fragments in a batch.
 	MaxFiles int
 }
 
-// columnarSizeFactor is the factor by which the byte limits are raised for columnar files. Such files are read by column, so
-// they take less time per byte than text.
+// columnarSizeFactor is the factor by which the byte limits are raised for columnar files. Such files are read by
+// column, so they take less time per byte than text.
 const columnarSizeFactor = 4
 
 // sizeBounds are the size limits, in positions, of a batch that is cut by measured speed.
 type sizeBounds struct{ initialMax, initialMin, maxSize float64 }
 
+// sizeBounds converts the configured limits to the layout's unit of positions.
 func (l *Layout) sizeBounds(cfg *Config) sizeBounds {
-	positionsPerByte := 1.0 // positions per byte
-	switch {
-	case l.positionUnit == workpb.Unit_UNIT_BYTES:
-	case l.totalBytes == 0:
-		return sizeBounds{float64(cfg.InitialMaxRecords), float64(cfg.InitialMinRecords), float64(cfg.MaxRecords)}
-	default:
+	positionsPerByte := 1.0
+	if l.positionUnit != workpb.Unit_UNIT_BYTES {
+		if l.totalBytes == 0 {
+			return sizeBounds{
+				initialMax: float64(cfg.InitialMaxRecords),
+				initialMin: float64(cfg.InitialMinRecords),
+				maxSize:    float64(cfg.MaxRecords),
+			}
+		}
 		positionsPerByte = columnarSizeFactor * float64(l.PositionCount()) / float64(l.totalBytes)
 	}
-	return sizeBounds{float64(cfg.InitialMaxBytes) * positionsPerByte, float64(cfg.InitialMinBytes) * positionsPerByte, float64(cfg.MaxBytes) * positionsPerByte}
+
+	return sizeBounds{
+		initialMax: float64(cfg.InitialMaxBytes) * positionsPerByte,
+		initialMin: float64(cfg.InitialMinBytes) * positionsPerByte,
+		maxSize:    float64(cfg.MaxBytes) * positionsPerByte,
+	}
 }
 
 // SizeRequest holds the inputs for sizing the next batch.
 type SizeRequest struct {
-	// DownstreamCapacity caps a batch of calls, in positions. A batch of this size already produces as many results as the
-	// next stage can take. 0 means no limit.
+	// DownstreamCapacity caps a batch of calls, in positions. A batch of this size already produces as many results as
+	// the next stage can take. 0 means no limit.
 	DownstreamCapacity model.Position
-	// FreePositions is the number of free positions. Slots is how many batches could run at a time.
+	// FreePositions counts the positions that belong to no batch yet. Slots is how many batches could run at a time.
 	FreePositions model.Position
 	Slots         int
 	// InputStillGrowing means that an earlier stage of a pipeline will add to the free positions.
 	InputStillGrowing bool
-	// PositionsPerSecond is the worker's speed in positions per second; 0 while it is unknown.
+	// PositionsPerSecond is the worker's speed, or 0 while it is unknown.
 	PositionsPerSecond float64
 	// Cost is the cost of the worker's recent batches.
 	Cost CostEstimate
@@ -70,8 +86,8 @@ type SizeRequest struct {
 	AllowsTrialSize bool
 	// Timeout is how long a batch may take before it fails, or 0 for no limit.
 	Timeout time.Duration
-	// MaxPositions caps the batch size; 0 means no cap. It is set after a batch ran out of memory, and while small batches
-	// test how much input a LIMIT needs.
+	// MaxPositions caps the batch size; 0 means no cap. It is set after a batch ran out of memory, and while small
+	// batches test how much input a LIMIT needs.
 	MaxPositions model.Position
 	// BroadcastBytes is the size in bytes of the outputs from other stages that every batch must read in full.
 	BroadcastBytes int64
@@ -82,29 +98,30 @@ type SizeRequest struct {
 	RunsUserCode bool
 }
 
-// NextBatchEnd returns where the next batch ends. The batch starts at the beginning of the free range [from, end), and is
-// sized to take the target time at its worker's speed, or longer if it has a high fixed cost. Batches shrink toward the
-// end of the stage, so that all workers finish together. While the speed is unknown, each slot gets a fair share. If
-// the user has set a fixed batch size, that setting overrides all of this.
+// NextBatchEnd returns where the next batch ends. The batch starts at the beginning of the free range [from, end), and
+// is sized to take the target time at its worker's speed, or longer if it has a high fixed cost. Batches shrink toward
+// the end of the stage, so that all workers finish together. While the speed is unknown, each slot gets a fair share.
+// If the user has set a fixed batch size, that setting overrides all of this.
 func (l *Layout) NextBatchEnd(from, end model.Position, cfg *Config, req SizeRequest) model.Position {
 	if l.fixedBatchCounts != nil {
 		return min(l.FixedBatchEnd(from), end)
 	}
 
-	limits := l.sizeBounds(cfg)
+	bounds := l.sizeBounds(cfg)
 	minSize := max(l.minSizeForRepeatedWork(req), l.minShuffleProducerSize(cfg, req), 1)
-	return req.regularOrTrialEnd(from, req.desiredSize(limits, cfg), func(size float64) model.Position {
-		want := max(model.Position(min(size, limits.maxSize)), minSize)
+	endForSize := func(size float64) model.Position {
+		want := max(model.Position(min(size, bounds.maxSize)), minSize)
 		if req.MaxPositions > 0 {
 			want = min(want, req.MaxPositions)
 		}
 		return l.adaptiveBatchEnd(from, end, want, cfg.MaxFiles, l.mustKeepRowGroups(req))
-	})
+	}
+	return req.regularOrTrialEnd(from, req.desiredSize(bounds, cfg), endForSize)
 }
 
-// mustKeepRowGroups reports whether the next batch must end between two row groups. Each batch that starts or ends inside
-// a group decompresses the group again, and in a bucket downloads it again. Amortizing that cost is worse than avoiding
-// it, so the measured speed never cuts a group: only the user's code, a cap, or slots that would stay idle do.
+// mustKeepRowGroups reports whether the next batch must end between two row groups. Each batch that starts or ends
+// inside a group decompresses the group again, and in a bucket downloads it again. Amortizing that cost is worse than
+// avoiding it, so the measured speed never cuts a group: only the user's code, a cap, or slots that would stay idle do.
 func (l *Layout) mustKeepRowGroups(req SizeRequest) bool {
 	mustCut := req.RunsUserCode || req.MaxPositions > 0 || l.estimatedRowGroups < req.Slots
 	return l.positionUnit == workpb.Unit_UNIT_ROWS && !mustCut
@@ -119,48 +136,52 @@ func (l *Layout) estimatedInputBytes() float64 {
 	return cmp.Or(float64(l.EstimateBytes(0, l.PositionCount())), assumedRecordBytes*float64(l.PositionCount()))
 }
 
-// minSizeForRepeatedWork returns the minimum batch size for a stage in which every batch repeats some work, such as building a
-// join's hash table. It divides the input into equal batches, whose number is a multiple of the number of slots.
-// It returns 0 for other stages.
+// minSizeForRepeatedWork returns the minimum batch size for a stage in which every batch repeats some work, such as
+// building a join's hash table. It divides the input into equal batches, whose number is a multiple of the number of
+// slots. It returns 0 for other stages.
 func (l *Layout) minSizeForRepeatedWork(req SizeRequest) model.Position {
-	repeated := float64(max(l.cutSettings.GetLeastBytes(), req.BroadcastBytes))
-	if repeated <= 0 {
+	repeatedBytes := float64(max(l.cutSettings.GetLeastBytes(), req.BroadcastBytes))
+	if repeatedBytes <= 0 {
 		return 0
 	}
-	total := float64(l.PositionCount())
+
 	slots := float64(max(req.Slots, 1))
-	batches := slots * max(math.Floor(l.estimatedInputBytes()/repeated/slots), 1)
-	left := max(math.Round(batches*float64(req.FreePositions)/total), 1)
-	return model.Position(math.Ceil(float64(req.FreePositions) / left))
+	totalBatches := slots * max(math.Floor(l.estimatedInputBytes()/repeatedBytes/slots), 1)
+	batchesLeft := max(math.Round(totalBatches*float64(req.FreePositions)/float64(l.PositionCount())), 1)
+	return model.Position(math.Ceil(float64(req.FreePositions) / batchesLeft))
 }
 
-func (req SizeRequest) desiredSize(b sizeBounds, cfg *Config) float64 {
+// desiredSize returns the size that the worker's speed suggests for the next batch, in positions.
+func (req SizeRequest) desiredSize(bounds sizeBounds, cfg *Config) float64 {
 	if req.PositionsPerSecond == 0 {
-		return max(min(b.initialMax, math.Ceil(req.stageTailSize()/2)), b.initialMin)
+		return max(min(bounds.initialMax, math.Ceil(req.stageTailSize()/2)), bounds.initialMin)
 	}
 
-	// After a slowdown, the average speed stays too high for many batches.
+	// After a slowdown, the average speed stays too high for many batches, so cap it by that of the latest ones.
 	speed := req.PositionsPerSecond
 	if req.Cost.measuredBatches > 0 {
 		speed = min(speed, significantRatio*req.Cost.sizeForSeconds(1))
 	}
-	return req.sizeAdjustedForCost(speed*max(cfg.TargetDuration, cfg.MinDuration).Seconds(), speed*cfg.MinDuration.Seconds())
+
+	midStageSize := speed * max(cfg.TargetDuration, cfg.MinDuration).Seconds()
+	minTailSize := speed * cfg.MinDuration.Seconds()
+	return req.sizeAdjustedForCost(midStageSize, minTailSize)
 }
 
-// MaxSizeForLimitQuery returns the maximum batch size for a job that needs only its first records, as with a LIMIT. The size
-// starts small, and grows with the argument front, which is the number of positions read so far.
+// MaxSizeForLimitQuery returns the maximum batch size for a job that needs only its first records, as with a LIMIT. The
+// size starts small, and grows with the number of positions read so far.
 func (l *Layout) MaxSizeForLimitQuery(cfg *Config, records int64, positionsRead model.Position, slots int) model.Position {
-	b := l.sizeBounds(cfg)
-	minSize := b.initialMin
+	bounds := l.sizeBounds(cfg)
+	minSize := bounds.initialMin
 	if l.positionUnit != workpb.Unit_UNIT_BYTES {
-		minSize = max(minSize, min(float64(records), b.initialMax))
+		minSize = max(minSize, min(float64(records), bounds.initialMax))
 	}
 	return model.Position(max(minSize, float64(positionsRead)/float64(max(slots, 1)), 1))
 }
 
-// adaptiveBatchEnd returns where the next batch ends if the user has set no fixed size. The batch starts at the beginning of
-// [from, end), and has roughly the size given by want. It holds either a part of one fragment, or several whole
-// small fragments. With mustKeepRowGroups, it ends only at a listed cut or at the end of a fragment.
+// adaptiveBatchEnd returns where the next batch ends if the user has set no fixed size. The batch starts at the
+// beginning of [from, end), and has roughly the size given by want. It holds either a part of one fragment, or several
+// whole small fragments. With keepRowGroups, it ends only at a listed cut or at the end of a fragment.
 func (l *Layout) adaptiveBatchEnd(from, end, want model.Position, maxFiles int, keepRowGroups bool) model.Position {
 	f := l.fragmentAt(from)
 	last := min(l.fragmentStarts[f+1], end)
@@ -172,21 +193,25 @@ func (l *Layout) adaptiveBatchEnd(from, end, want model.Position, maxFiles int, 
 		}
 		return l.batchEndInFragment(f, from, last, want, keepRowGroups)
 	}
+
+	// Add whole fragments as long as each brings the batch closer to the wanted size.
 	if l.cutSettings.GetMaxFiles() > 0 {
 		maxFiles = min(maxFiles, int(l.cutSettings.GetMaxFiles()))
 	}
-	for n := 1; n < maxFiles && f+1 < l.fragmentCount(); n++ {
+	for files := 1; files < maxFiles && f+1 < l.fragmentCount(); files++ {
 		f++
-		if next := l.fragmentStarts[f+1]; next > end || next-from-want > want-(last-from) {
+		next := l.fragmentStarts[f+1]
+		excess, shortfall := next-from-want, want-(last-from)
+		if next > end || excess > shortfall {
 			break
 		}
-		last = l.fragmentStarts[f+1]
+		last = next
 	}
 	return last
 }
 
-// batchEndInFragment returns the end of a batch that lies inside fragment f. The batch has roughly the size given by want. If
-// only a small part of the fragment would remain, the batch includes that part.
+// batchEndInFragment returns the end of a batch that lies inside fragment f. The batch has roughly the size given by
+// want. If only a small part of the fragment would remain, the batch includes that part.
 func (l *Layout) batchEndInFragment(f int, from, last, want model.Position, keepRowGroups bool) model.Position {
 	switch {
 	case last-from <= want+want/2:
@@ -197,8 +222,8 @@ func (l *Layout) batchEndInFragment(f int, from, last, want model.Position, keep
 	return l.nearestAllowedCut(f, from, last, from+want)
 }
 
-// nearestAllowedCut returns the allowed cut in fragment f that is nearest to the position want. A fragment whose unit is
-// rows can be cut anywhere, so nearestAllowedCut returns want itself if no listed cut is close.
+// nearestAllowedCut returns the allowed cut in fragment f that is nearest to the position want. A fragment whose unit
+// is rows can be cut anywhere, so nearestAllowedCut returns want itself if no listed cut is close.
 func (l *Layout) nearestAllowedCut(f int, from, last, want model.Position) model.Position {
 	nearest := l.nearestListedCut(f, from, last, want)
 	isFar := max(nearest-want, want-nearest) > (want-from)/2
@@ -208,11 +233,13 @@ func (l *Layout) nearestAllowedCut(f int, from, last, want model.Position) model
 	return nearest
 }
 
-// nearestListedCut returns the position in (from, last] that is nearest to want, and is last or a listed cut of fragment f.
+// nearestListedCut returns the position in (from, last] that is nearest to want, and is last or a listed cut of
+// fragment f.
 func (l *Layout) nearestListedCut(f int, from, last, want model.Position) model.Position {
 	cuts := l.fragmentCutPoints(f)
 	start := l.fragmentStarts[f]
 	i, _ := slices.BinarySearch(cuts, int64(want-start))
+
 	nearest := last
 	if i < len(cuts) {
 		nearest = min(start+model.Position(cuts[i]), last)

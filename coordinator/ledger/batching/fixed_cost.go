@@ -29,12 +29,14 @@ const (
 	significantRatio = 2
 	// relativeTimingError is the assumed relative error of one batch's time.
 	relativeTimingError = 0.2
-	// newBatchWeight is the weight of the latest batch in the moving averages of Cost.
+	// newBatchWeight is the weight of the latest batch in the moving averages of a CostEstimate.
 	newBatchWeight = 0.5
 	// peakDecayFactor is the factor by which a maximum over recent batches fades with each new batch.
 	peakDecayFactor = 0.97
 	// unconfirmedTargetMultiple limits an estimate that slower records could also explain; see fitFixedCost.
 	unconfirmedTargetMultiple = 2
+	// minMeasuredSeconds replaces any shorter measurement, so that speeds stay finite.
+	minMeasuredSeconds = 1e-6
 )
 
 // CostEstimate is what a worker's recent batches have shown about a stage. The zero value means that nothing is known.
@@ -50,8 +52,8 @@ type CostEstimate struct {
 // AmortizedSeconds returns how long a batch should take to amortize the fixed cost.
 func (c CostEstimate) AmortizedSeconds() float64 { return fixedCostMultiple * c.FixedSeconds }
 
-// sizeForSeconds returns the number of positions that take the given time at the recent speed. That speed includes the fixed
-// cost, so a batch that grows to this size takes at most the given time, even if FixedSeconds is wrong.
+// sizeForSeconds returns the number of positions that take the given time at the recent speed. That speed includes the
+// fixed cost, so a batch that grows to this size takes at most the given time, even if FixedSeconds is wrong.
 func (c CostEstimate) sizeForSeconds(seconds float64) float64 {
 	if c.measuredBatches == 0 {
 		return 0
@@ -59,14 +61,14 @@ func (c CostEstimate) sizeForSeconds(seconds float64) float64 {
 	return seconds * c.meanPositions / c.meanSeconds
 }
 
-// safeSizeWithinSeconds is like sizeForSeconds, for a time that must not be exceeded. Because the times of records may vary, batches grow
-// only as far as the longest recent batch could have grown.
+// safeSizeWithinSeconds is like sizeForSeconds, for a time that must not be exceeded. Because the times of records may
+// vary, batches grow only as far as the longest recent batch could have grown.
 func (c CostEstimate) safeSizeWithinSeconds(seconds float64) float64 {
 	return min(c.sizeForSeconds(seconds), c.meanPositions*max(seconds/c.longestBatchSeconds, 1))
 }
 
-// CostModel estimates the Cost of a stage on one worker. Workers can't share a model: a fast and a slow worker finish
-// batches of different sizes in the same time, which would look like a fixed cost.
+// CostModel maintains the CostEstimate of a stage on one worker. Workers can't share a model: a fast and a slow worker
+// finish batches of different sizes in the same time, which would look like a fixed cost.
 type CostModel struct {
 	CostEstimate
 	recentSamples []batchSample // oldest first
@@ -75,6 +77,7 @@ type CostModel struct {
 	maxFixedSeconds float64
 }
 
+// batchSample is the measurement of one finished batch. Its size is in records if they are known, or else in positions.
 type batchSample struct {
 	firstPosition model.Position
 	size, seconds float64
@@ -84,7 +87,8 @@ type batchSample struct {
 func (m *CostModel) RecordBatch(t BatchTiming, cfg *Config) {
 	// Prefer records as the size, because a call seldom takes longer for a line that has more bytes.
 	size := cmp.Or(t.RecordCount, int64(t.PositionCount), 1)
-	sample := batchSample{t.From, float64(size), max((t.RunTime - t.CallWaitTime).Seconds(), 1e-6)}
+	seconds := max((t.RunTime - t.CallWaitTime).Seconds(), minMeasuredSeconds)
+	sample := batchSample{firstPosition: t.From, size: float64(size), seconds: seconds}
 
 	// If the batch contradicts an earlier one, the costs have changed since then.
 	outdated := max(len(m.recentSamples)+1-costModelBatches, 0)
@@ -100,7 +104,7 @@ func (m *CostModel) RecordBatch(t BatchTiming, cfg *Config) {
 		weight = 1
 	}
 	m.meanPositions += weight * (float64(t.PositionCount) - m.meanPositions)
-	m.meanSeconds = (1-weight)*m.meanSeconds + weight*max(t.RunTime.Seconds(), 1e-6)
+	m.meanSeconds = (1-weight)*m.meanSeconds + weight*max(t.RunTime.Seconds(), minMeasuredSeconds)
 	m.longestBatchSeconds = max(m.longestBatchSeconds*peakDecayFactor, t.RunTime.Seconds(), m.meanSeconds)
 	m.measuredBatches++
 
@@ -114,7 +118,8 @@ func (s batchSample) isClearlySlowerThan(other batchSample) bool {
 	return s.seconds > significantRatio*other.seconds*max(s.size/other.size, 1)
 }
 
-// fitFixedCost returns the fixed cost that the recent batches show, or the previous estimate if their sizes are similar.
+// fitFixedCost returns the fixed cost that the recent batches show, or the previous estimate if their sizes are
+// similar.
 //
 // Larger batches that follow the smallest one in the input are good evidence. Those that precede it are not, because
 // records that become slower also make a smaller batch take just as long. If the model believed that, it would lengthen
@@ -140,14 +145,14 @@ func (m *CostModel) fitFixedCost(cfg *Config) float64 {
 	case largeAfter.count > 0:
 		fixed = fitIntercept(small, largeAfter, fixed)
 	case largeBefore.count > 0:
-		justified := unconfirmedTargetMultiple * cfg.TargetDuration.Seconds() * largeBefore.size / small.size / fixedCostMultiple
-		fixed = min(fitIntercept(small, largeBefore, fixed), max(fixed, justified))
+		unconfirmedCap := unconfirmedTargetMultiple * cfg.TargetDuration.Seconds() * largeBefore.size / small.size / fixedCostMultiple
+		fixed = min(fitIntercept(small, largeBefore, fixed), max(fixed, unconfirmedCap))
 	}
 	return min(fixed, small.seconds)
 }
 
-// fitIntercept draws a line through two means, and returns its time at size 0 (A. Wald, The Fitting of Straight Lines if
-// Both Variables are Subject to Error, 1940). It returns the previous estimate if noise can explain the difference.
+// fitIntercept draws a line through two means, and returns its time at size 0 (A. Wald, The Fitting of Straight Lines
+// if Both Variables are Subject to Error, 1940). It returns the previous estimate if noise can explain the difference.
 func fitIntercept(small, large sampleMean, previous float64) float64 {
 	distance := large.size - small.size
 	fixed := (small.seconds*large.size - large.seconds*small.size) / distance
@@ -177,8 +182,8 @@ func (req SizeRequest) stageTailSize() float64 {
 	return math.Ceil(float64(req.FreePositions) / float64(2*max(req.Slots, 1)))
 }
 
-// sizeAdjustedForCost returns the size of the next batch in positions. The arguments are the sizes that the speed alone suggests
-// for the middle of a stage, and for its last batches.
+// sizeAdjustedForCost returns the size of the next batch in positions. The arguments are the sizes that the speed alone
+// suggests for the middle of a stage, and for its last batches.
 func (req SizeRequest) sizeAdjustedForCost(midStageSize, minTailSize float64) float64 {
 	midStageSize = max(midStageSize, req.Cost.sizeForSeconds(req.Cost.AmortizedSeconds()))
 	minTailSize = max(minTailSize, req.Cost.sizeForSeconds(minFixedCostMultiple*req.Cost.FixedSeconds))
@@ -189,16 +194,18 @@ func (req SizeRequest) sizeAdjustedForCost(midStageSize, minTailSize float64) fl
 	return min(midStageSize, max(req.stageTailSize(), minTailSize))
 }
 
-// regularOrTrialEnd returns the end of a batch that starts at from. The function endFor turns a size into an end, and applies
-// all other limits. Most batches get the given size, but one in costModelBatches is a trial. A trial is smaller if possible,
-// and larger if batches are down to a single call, row group or file.
+// regularOrTrialEnd returns the end of a batch that starts at from. The function endFor turns a size into an end, and
+// applies all other limits. Most batches get the given size, but one in costModelBatches is a trial. A trial is smaller
+// if possible, and larger if batches are down to a single call, row group or file.
 func (req SizeRequest) regularOrTrialEnd(from model.Position, size float64, endFor func(size float64) model.Position) model.Position {
 	end := endFor(size)
 	maxSize := req.stageTailSize()
 	if req.InputStillGrowing {
 		maxSize = math.Inf(1)
 	}
-	if isDue := req.AllowsTrialSize && req.Cost.measuredBatches%costModelBatches == 1; !isDue || size >= maxSize {
+
+	isTrialDue := req.AllowsTrialSize && req.Cost.measuredBatches%costModelBatches == 1
+	if !isTrialDue || size >= maxSize {
 		return end
 	}
 
@@ -210,6 +217,7 @@ func (req SizeRequest) regularOrTrialEnd(from model.Position, size float64, endF
 		return endFor(size / batchGrowthFactor)
 	}
 
+	// The batch can't shrink, so try a larger one, which must still finish before the timeout.
 	if req.Timeout > 0 {
 		maxSize = min(maxSize, req.Cost.safeSizeWithinSeconds((1-relativeTimingError)*req.Timeout.Seconds()))
 	}

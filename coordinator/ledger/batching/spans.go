@@ -50,16 +50,18 @@ func (s *Spans[T]) FindExact(from, to model.Position) *Span[T] {
 // Insert adds a span, and returns its index. The span must not overlap any other span.
 func (s *Spans[T]) Insert(from, to model.Position, value T) int {
 	i := s.FirstEndingAfter(from)
-	s.List = slices.Insert(s.List, i, Span[T]{from, to, value})
+	s.List = slices.Insert(s.List, i, Span[T]{From: from, To: to, Value: value})
 	s.PositionCount += to - from
 	return i
 }
 
-// RemoveByIndex takes out the spans with indexes [i, j).
+// RemoveByIndex removes the spans with indexes [i, j).
 func (s *Spans[T]) RemoveByIndex(i, j int) {
-	for _, x := range s.List[i:j] {
-		s.PositionCount -= x.To - x.From
+	for _, span := range s.List[i:j] {
+		s.PositionCount -= span.To - span.From
 	}
+
+	// Close the gap by moving the shorter side, so that removing the first span takes constant time.
 	if i >= len(s.List)/2 {
 		s.List = slices.Delete(s.List, i, j)
 		return
@@ -87,6 +89,8 @@ func (s *PositionSet) Add(from, to model.Position) {
 	if from >= to {
 		return
 	}
+
+	// Replace the spans [i, j), which overlap or touch the range, with one span that covers them all.
 	i := s.FirstEndingAfter(from - 1)
 	j := s.FirstEndingAfter(to)
 	if j < len(s.List) && s.List[j].From <= to {
@@ -103,14 +107,16 @@ func (s *PositionSet) Add(from, to model.Position) {
 // Subtract removes [from, to) from the set.
 func (s *PositionSet) Subtract(from, to model.Position) {
 	for i := s.FirstEndingAfter(from); from < to && i < len(s.List) && s.List[i].From < to; {
-		x := s.List[i]
+		span := s.List[i]
 		s.RemoveByIndex(i, i+1)
-		if x.From < from {
-			s.Insert(x.From, from, struct{}{})
+
+		// Put back the parts of the span that lie outside the range.
+		if span.From < from {
+			s.Insert(span.From, from, struct{}{})
 			i++
 		}
-		if to < x.To {
-			s.Insert(to, x.To, struct{}{})
+		if to < span.To {
+			s.Insert(to, span.To, struct{}{})
 			return
 		}
 	}

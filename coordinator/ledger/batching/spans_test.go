@@ -11,7 +11,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// TestPositionSet_MatchesBooleanModel checks Set against a simple model, a slice of booleans.
+// TestPositionSet_MatchesBooleanModel checks PositionSet against a simple model, a slice of booleans.
 func TestPositionSet_MatchesBooleanModel(t *testing.T) {
 	const width = 40
 	for seed := range uint64(300) {

@@ -22,17 +22,18 @@ func truncateName(name string) string {
 	return name
 }
 
-// stageDisplayName returns a stage's name for display: the name that the user gave it, or else the name of its main step.
-// If the planner has divided one of the user's stages into several, stageDisplayName appends this stage's role, such as
-// "(merge)".
+// stageDisplayName returns a stage's name for display: the name that the user gave it, or else the name of its main
+// step. If the planner has divided one of the user's stages into several, stageDisplayName appends this stage's role,
+// such as "(merge)".
 func stageDisplayName(p *workpb.Plan, n int) string {
 	s := p.Stages[n-1]
 	name := s.Name
-	if numbered := strings.Trim(name, "0123456789.") == ""; numbered || s.Commits {
+	if isJustNumber := strings.Trim(name, "0123456789.") == ""; isJustNumber || s.Commits {
 		name = mainStepName(s)
 	}
-	sibling := func(other *workpb.StagePlan) bool { return other != s && other.Name == s.Name }
-	if role := stageRoleLabel(s); role != "" && slices.ContainsFunc(p.Stages, sibling) {
+
+	hasSameName := func(other *workpb.StagePlan) bool { return other != s && other.Name == s.Name }
+	if role := stageRoleLabel(s); role != "" && slices.ContainsFunc(p.Stages, hasSameName) {
 		name += " (" + role + ")"
 	}
 	return truncateName(name)
@@ -54,19 +55,22 @@ func mainStepName(s *workpb.StagePlan) string {
 	return cmp.Or(query, last, "copy")
 }
 
-// stageRoleLabel returns a short label, such as "sort" or "merge", that describes how a stage gets its records. It returns
-// "" for an ordinary stage.
+// stageRoleLabel returns a short label, such as "sort" or "merge", that describes how a stage gets its records. It
+// returns "" for an ordinary stage.
 func stageRoleLabel(s *workpb.StagePlan) string {
-	has := func(mode workpb.ReadMode) bool {
+	if s.Commits || s.Replans {
+		return ""
+	}
+
+	readsBy := func(mode workpb.ReadMode) bool {
 		return slices.ContainsFunc(s.Reads, func(r *workpb.StageRead) bool { return r.Mode == mode })
 	}
 	switch table := s.Scan.GetTable().GetName(); {
-	case s.Commits || s.Replans:
-	case table != "" && !strings.HasPrefix(table, "__"):
+	case table != "" && !strings.HasPrefix(table, "__"): // the prefix marks the planner's own tables
 		return "read " + table
-	case has(workpb.ReadMode_READ_MODE_RANGE):
+	case readsBy(workpb.ReadMode_READ_MODE_RANGE):
 		return "sort"
-	case has(workpb.ReadMode_READ_MODE_HASH):
+	case readsBy(workpb.ReadMode_READ_MODE_HASH):
 		return "by key"
 	case !model.HasRecordPositions(s) && !model.IsPartitioned(s):
 		return "merge"

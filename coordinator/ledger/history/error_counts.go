@@ -23,19 +23,24 @@ const (
 // ICDT 2005).
 type errorCounts []*errorCount
 
+// errorCount counts the errors whose messages have the same errorGroupKey.
 type errorCount struct {
-	groupKey, message                   string
-	failures, badRecords, inheritedRank int64
-	lastSeenAt                          model.Time // when the error last occurred; 0 if unknown
+	groupKey      string
+	message       string // the latest message of the group
+	failures      int64  // failed attempts and calls
+	badRecords    int64
+	inheritedRank int64      // the evictionRank of the entry that this one has replaced
+	lastSeenAt    model.Time // when the error last occurred; 0 if unknown
 }
 
 func (e *errorCount) occurrences() int64  { return e.failures + e.badRecords }
 func (e *errorCount) evictionRank() int64 { return e.occurrences() + e.inheritedRank }
 
-// trackError notes that an error has just occurred, and returns its entry. The caller raises the entry's count.
+// trackError records that an error has just occurred, and returns its entry. The caller raises the entry's count.
 func (list *errorCounts) trackError(message string, now model.Time) *errorCount {
 	message = cmp.Or(protocol.Clip(message, maxErrorBytes), "no reason was reported")
 	groupKey := errorGroupKey(message)
+
 	var e *errorCount
 	switch i := slices.IndexFunc(*list, func(e *errorCount) bool { return e.groupKey == groupKey }); {
 	case i >= 0:
@@ -47,6 +52,7 @@ func (list *errorCounts) trackError(message string, now model.Time) *errorCount 
 		e = slices.MinFunc(*list, func(a, b *errorCount) int { return cmp.Compare(a.evictionRank(), b.evictionRank()) })
 		*e = errorCount{inheritedRank: e.evictionRank()}
 	}
+
 	e.groupKey = groupKey
 	e.message = message
 	e.lastSeenAt = now
@@ -64,10 +70,11 @@ func errorGroupKey(message string) string {
 			quote = word[:1]
 			word = word[1:]
 		}
+
 		switch {
 		case quote == "" && (!strings.ContainsAny(word, "0123456789/") || isErrorCode(previous, word)):
 			key.WriteString(word)
-		case strings.Contains(word, quote):
+		case strings.Contains(word, quote): // the quotation ends here, if there is one
 			quote = ""
 		}
 		previous = word
@@ -84,8 +91,8 @@ func isErrorCode(previous, word string) bool {
 	return false
 }
 
-// failureReasons returns the reason of each bad record in a failure. Without bad records, it returns the failure's message,
-// which may be empty.
+// failureReasons returns the reason of each bad record in a failure. Without bad records, it returns the failure's
+// message, which may be empty.
 func failureReasons(f *pb.Failure) (reasons []string) {
 	for _, bad := range f.GetBadRecords() {
 		reasons = append(reasons, cmp.Or(bad.Reason, f.Message))
@@ -109,16 +116,15 @@ func (list *errorCounts) addBadRecords(records int64, reasons []string, now mode
 
 // countBadRecords returns the number of a job's bad records, and how many of them have made a stage fail.
 func countBadRecords(j *state.Job) (all, stageFailing int64) {
-	for _, g := range j.Stages {
-		all += g.AllRoundTotals().Counters.GetRecordsSkipped()
-		stageFailing += g.AllRoundTotals().DeadLetterCounters.GetRecordsSkipped()
+	for _, stage := range j.Stages {
+		all += stage.AllRoundTotals().Counters.GetRecordsSkipped()
+		stageFailing += stage.AllRoundTotals().DeadLetterCounters.GetRecordsSkipped()
 	}
 	return all, stageFailing
 }
 
 // loadFromState initializes the error counts from the bad records in a job's durable state.
 func (list *errorCounts) loadFromState(j *state.Job) {
-	all, stageFailing := countBadRecords(j)
 	add := func(records int64, reports []*pb.Failure) {
 		var reasons []string
 		for _, f := range reports {
@@ -126,18 +132,23 @@ func (list *errorCounts) loadFromState(j *state.Job) {
 		}
 		list.addBadRecords(records, reasons, j.EndedAt)
 	}
+
+	all, stageFailing := countBadRecords(j)
 	add(all-stageFailing, j.SkippedRecordReports)
 	add(stageFailing, j.FailedRecordReports)
 }
 
+// mostFrequent returns the errors to show, the most frequent first.
 func (list *errorCounts) mostFrequent(skew time.Duration) (shown []*pb.ErrorCount) {
-	sorted := slices.SortedStableFunc(slices.Values(*list), func(a, b *errorCount) int { return cmp.Compare(b.occurrences(), a.occurrences()) })
+	byFrequency := func(a, b *errorCount) int { return cmp.Compare(b.occurrences(), a.occurrences()) }
+	sorted := slices.SortedStableFunc(slices.Values(*list), byFrequency)
+
 	for _, e := range sorted[:min(len(sorted), maxShownErrors)] {
-		m := &pb.ErrorCount{Message: e.message, Failures: e.failures, BadRecords: e.badRecords}
+		msg := &pb.ErrorCount{Message: e.message, Failures: e.failures, BadRecords: e.badRecords}
 		if e.lastSeenAt > 0 {
-			m.Newest = wallClockTimestamp(e.lastSeenAt, skew)
+			msg.Newest = wallClockTimestamp(e.lastSeenAt, skew)
 		}
-		shown = append(shown, m)
+		shown = append(shown, msg)
 	}
 	return shown
 }

@@ -2,6 +2,9 @@
 // of its inputs (called items). The package's memory use and its cost per attempt don't depend on the number of batches
 // or workers. The history is only for display: it is not logged, and no decision depends on it.
 //
+// The ledger calls BeginAttempt when a lease starts to run, the Record methods as reports and outcomes arrive, and
+// EndAttempt when the lease ends. BuildJobDetail combines the history with the running attempts into a message.
+//
 // This package is not part of the public API, and makes no compatibility promise.
 package history
 
@@ -37,15 +40,15 @@ type Attempt struct {
 	countedAt      model.Time
 	untimedRecords int64 // how many records were read at unknown times; see SetUntimedRecords
 
-	hasReported bool // whether Report has filled in the fields input and call
+	hasReported bool // whether RecordCurrentItem has set inputName and currentCall
 	inputName   string
 	currentCall *pb.Item
 }
 
-// HasBegun reports whether the attempt was returned by Begin, and so is not the zero value.
+// HasBegun reports whether the attempt was returned by BeginAttempt, and so is not the zero value.
 func (a *Attempt) HasBegun() bool { return a.timelineRow != nil }
 
-// SetUntimedRecords notes how many records an attempt has already read, when it is not known when it read them. These
+// SetUntimedRecords records how many records an attempt has already read, when it is not known when it read them. These
 // records don't count toward the rates in the timeline.
 func (a *Attempt) SetUntimedRecords(records int64, now model.Time) {
 	a.untimedRecords = records
@@ -68,7 +71,7 @@ func (h *History) ResetForRestart() {
 	h.finishedItems = finishedItems{}
 }
 
-// BeginAttempt notes that a lease has started to run on a worker, and returns the new attempt.
+// BeginAttempt records that a lease has started to run on a worker, and returns the new attempt.
 func (h *History) BeginAttempt(worker model.WorkerID, stage, slots int, now model.Time) Attempt {
 	h.liveTimeline.advanceTo(now)
 	h.liveTimeline.busySlots += slots
@@ -77,10 +80,12 @@ func (h *History) BeginAttempt(worker model.WorkerID, stage, slots int, now mode
 		s.firstStartedAt = now
 		s.lastActiveAt = now
 	}
-	return Attempt{timelineRow: h.liveTimeline.rows.acquireRow(worker), stage: stage, slots: slots, startedAt: now, countedAt: now}
+
+	row := h.liveTimeline.rows.acquireRow(worker)
+	return Attempt{timelineRow: row, stage: stage, slots: slots, startedAt: now, countedAt: now}
 }
 
-// RecordProgress notes how many records an attempt has read in all.
+// RecordProgress records how many records an attempt has read in all.
 func (h *History) RecordProgress(a *Attempt, records int64, now model.Time) {
 	h.liveTimeline.advanceTo(now)
 	records -= a.untimedRecords
@@ -91,12 +96,13 @@ func (h *History) RecordProgress(a *Attempt, records int64, now model.Time) {
 	}
 }
 
-// RecordStreamStatus notes a stream's status report. For a stream, the timeline shows the size and duration of epochs instead
-// of batches.
+// RecordStreamStatus records a stream's status report. For a stream, the timeline shows the size and duration of epochs
+// instead of batches.
 func (h *History) RecordStreamStatus(a *Attempt, s *pb.StreamStatus, now model.Time) {
 	h.liveTimeline.advanceTo(now)
 	// If the stream has reported no new records, it was idle until now. Don't spread later records over that time.
 	a.countedAt = now
+
 	g := &h.liveTimeline.gauges
 	g.lagSeconds = float32Seconds(s.Lag.AsDuration())
 	g.epochRecords = s.EpochRecords
@@ -104,47 +110,49 @@ func (h *History) RecordStreamStatus(a *Attempt, s *pb.StreamStatus, now model.T
 	g.epochDelaySeconds = float32Seconds(s.EpochDelay.AsDuration())
 }
 
-// RecordWantedSlots notes how many slots the job wants from now on.
+// RecordWantedSlots records how many slots the job wants from now on.
 func (h *History) RecordWantedSlots(slots int, now model.Time) {
 	h.liveTimeline.advanceTo(now)
 	h.liveTimeline.gauges.wantedSlots = float32(slots)
 }
 
-// EndAttempt notes the end of an attempt.
+// EndAttempt records the end of an attempt.
 func (h *History) EndAttempt(a *Attempt, outcome pb.SpanOutcome, now model.Time) {
 	h.liveTimeline.advanceTo(now)
 	h.liveTimeline.busySlots -= a.slots
-	r := a.timelineRow.resolveMerged()
-	r.runningAttempts--
-	h.liveTimeline.drawAttempt(r, a, outcome)
+	row := a.timelineRow.resolveMerged()
+	row.runningAttempts--
+	h.liveTimeline.drawAttempt(row, a, outcome)
+
 	s := h.getOrAddStage(a.stage)
 	s.slotTime += now.Sub(a.startedAt) * time.Duration(a.slots)
 	s.lastActiveAt = now
 }
 
-// RecordBatchDone notes the outcome of a batch that the ledger has accepted.
+// RecordBatchDone records the outcome of a batch that the ledger has accepted.
 func (h *History) RecordBatchDone(o *workpb.Outcome, worker model.WorkerID, now model.Time) {
-	n := int(o.Range.Stage)
 	if bad := o.Counters.GetRecordsSkipped(); bad > 0 {
 		h.errors.addBadRecords(bad, failureReasons(o.Failure), now)
 	}
+
 	if o.Kind == model.KindDeadLetter {
 		h.recordDeadLetteredItems(o)
 	}
 	if o.Kind != model.KindProcess {
 		return
 	}
+
 	h.recordFinishedItems(o, worker)
-	p := h.job.StagePlan(n)
-	h.getOrAddStage(n).addStepTimes(p, o)
-	if !p.Commits && !p.Cut.GetSerial() {
+	stage := int(o.Range.Stage)
+	stagePlan := h.job.StagePlan(stage)
+	h.getOrAddStage(stage).addStepTimes(stagePlan, o)
+	if !stagePlan.Commits && !stagePlan.Cut.GetSerial() {
 		h.liveTimeline.advanceTo(now)
 		h.liveTimeline.addBatch(o.Counters.GetRecordsIn(), o.Elapsed.AsDuration())
 	}
 }
 
-// RecordFailure counts a failed attempt or call. If the failure has no error message, Failed uses fallback as the
-// message.
+// RecordFailure counts a failed attempt or call. The fallback is the message for a failure that has none.
 func (h *History) RecordFailure(f *pb.Failure, fallback string, now model.Time) {
 	h.errors.trackError(cmp.Or(failureReasons(f)[0], fallback), now).failures++
 }
@@ -176,10 +184,9 @@ type RunningAttempt struct {
 }
 
 // BuildJobDetail returns a new message with the job's progress strip, stages, timeline, items and errors. It doesn't
-// change the history. The argument wanted is the number of slots that the job wants now. The argument skew is
-// added to the ledger's times to get wall-clock times.
-func (h *History) BuildJobDetail(running []RunningAttempt, wanted int, now model.Time, skew time.Duration) *pb.JobDetail {
-	d := &pb.JobDetail{Timeline: h.buildTimeline(running, wanted, now, skew), Errors: h.errors.mostFrequent(skew)}
+// change the history. Adding skew to the ledger's times gives wall-clock times.
+func (h *History) BuildJobDetail(running []RunningAttempt, wantedSlots int, now model.Time, skew time.Duration) *pb.JobDetail {
+	d := &pb.JobDetail{Timeline: h.buildTimeline(running, wantedSlots, now, skew), Errors: h.errors.mostFrequent(skew)}
 	if p := h.job.Plan; p != nil {
 		d.Strip = h.buildProgressStrip(running, now)
 		d.Stages = h.buildStageStats(running, now)

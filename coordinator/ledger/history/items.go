@@ -12,10 +12,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// An item is a row in the table that shows the status of a job's inputs, such as files or records. Workers report
-// the names of items. When an attempt ends without a result, it is added to a history that is kept for its range
-// of positions. When a batch later finishes that range, the history becomes rows of the table. So each item ends
-// exactly once.
+// An item is a row in the table that shows the status of a job's inputs, such as files or records. Workers report the
+// names of items, whereas the ledger tracks only ranges of positions. This file connects the two:
+//
+//  1. While an attempt runs, RecordCurrentItem remembers the item that it is processing.
+//  2. If the attempt ends without a result, it is added to a summary that rangeAttempts keeps for its range.
+//  3. When a batch finishes that range, the summary is removed and becomes part of finishedItems. Each item therefore
+//     ends exactly once.
 
 const (
 	// A table of items has at most maxItemRows rows, and at most maxItemTableBytes bytes of text.
@@ -39,7 +42,7 @@ type itemLabel struct {
 	isPartOfInput bool // the item covers only a part of the named input
 }
 
-// item is a row in the job's table of inputs. The same type holds the history of earlier attempts at a range that
+// item is a row in the job's table of inputs. The same type summarizes the earlier attempts at a range that
 // is not finished yet.
 type item struct {
 	itemLabel
@@ -61,15 +64,18 @@ func itemFromCall(m *pb.Item) item {
 }
 
 func itemFromBadRecord(b *pb.BadRecord) item {
-	return item{itemLabel: itemLabel{name: b.Record, file: truncateText(b.File), offset: b.Offset, isRecord: true}, lastError: truncateText(b.Reason)}
+	return item{
+		itemLabel: itemLabel{name: b.Record, file: truncateText(b.File), offset: b.Offset, isRecord: true},
+		lastError: truncateText(b.Reason),
+	}
 }
 
 func truncateText(text string) string { return protocol.Clip(text, protocol.MaxProgressBytes) }
 
 func (it item) textBytes() int { return len(it.name) + len(it.file) + len(it.lastError) }
 
-// withLaterAttempts returns the item with later attempts added to it. If one of the two items names a record and the other
-// names a batch, the result has the record's name.
+// withLaterAttempts returns the item with later attempts added to it. If one of the two items names a record and the
+// other names a batch, the result has the record's name.
 func (it item) withLaterAttempts(later item) item {
 	if later.isRecord || !it.isRecord && later.name != "" {
 		it.itemLabel = later.itemLabel
@@ -92,32 +98,34 @@ func (it item) asPartOfBatch() item {
 // rangeAttempts holds, for each unfinished range of a stage, a summary of the earlier attempts at that range.
 type rangeAttempts struct{ batching.Spans[item] }
 
-// summaryForRange returns the history of a range.
+// summaryForRange returns the summary of the earlier attempts at a range. It has no attempts if there were none.
 func (a rangeAttempts) summaryForRange(r model.Range) item {
-	switch i := a.FirstEndingAfter(r.From); {
-	case !a.Overlaps(r.From, r.To):
+	if !a.Overlaps(r.From, r.To) {
 		return item{stage: r.Stage}
-	case a.List[i].From == r.From && a.List[i].To == r.To:
-		return a.List[i].Value
-	default:
-		return a.List[i].Value.asPartOfBatch()
 	}
+	span := a.List[a.FirstEndingAfter(r.From)]
+	if span.From == r.From && span.To == r.To {
+		return span.Value
+	}
+	return span.Value.asPartOfBatch()
 }
 
-// takeSummary removes the history of a range and returns it. If worker is not empty, it is set as the history's worker.
+// takeSummary removes the summary of a range and returns it. If worker is not empty, it replaces the summary's worker.
 func (a *rangeAttempts) takeSummary(r model.Range, worker model.WorkerID) item {
 	it := a.summaryForRange(r)
 	for a.Overlaps(r.From, r.To) {
 		i := a.FirstEndingAfter(r.From)
-		x := a.List[i]
+		span := a.List[i]
 		a.RemoveByIndex(i, i+1)
-		a.putSummary(x.From, r.From, x.Value.asPartOfBatch())
-		a.putSummary(r.To, x.To, x.Value.asPartOfBatch())
+		// Keep the parts that lie outside the range.
+		a.putSummary(span.From, r.From, span.Value.asPartOfBatch())
+		a.putSummary(r.To, span.To, span.Value.asPartOfBatch())
 	}
 	it.worker = cmp.Or(worker, it.worker)
 	return it
 }
 
+// putSummary stores the summary of a range, unless the range is empty or the list is full.
 func (a *rangeAttempts) putSummary(from, to model.Position, it item) {
 	if from < to && len(a.List) < maxItemRows {
 		a.Insert(from, to, it)
@@ -153,6 +161,7 @@ func (f *finishedItems) addFailed(it item) {
 	}
 }
 
+// addSucceeded retains an item if it was retried or is among the slowest. The caller counts the item.
 func (f *finishedItems) addSucceeded(it item) {
 	switch {
 	case it.attempts > 1:
@@ -166,7 +175,7 @@ func (f *finishedItems) addSucceeded(it item) {
 	}
 }
 
-// RecordCurrentItem notes the input and the call that a running attempt is currently processing.
+// RecordCurrentItem records the input and the call that a running attempt is currently processing.
 func (a *Attempt) RecordCurrentItem(p *workpb.Progress) {
 	a.hasReported = true
 	a.inputName = p.InputName
@@ -184,11 +193,13 @@ func (a *Attempt) currentItem(now model.Time) item {
 	return item{itemLabel: itemLabel{name: a.inputName}, attempts: 1, elapsed: now.Sub(a.startedAt)}
 }
 
-// RecordUnfinishedAttempt notes an attempt that has ended without a result. The outcome is nil unless the worker has
+// RecordUnfinishedAttempt records an attempt that has ended without a result. The outcome is nil unless the worker has
 // reported a failure.
 func (h *History) RecordUnfinishedAttempt(attempt RunningAttempt, o *workpb.Outcome, reason string, now model.Time) {
+	// The current call stands for the attempt only if the batch has no other record or will not run again.
 	it := attempt.currentItem(now)
-	if ownsBatch := attempt.Range.To-attempt.Range.From == 1 || h.job.Phase.HasEnded(); !ownsBatch || o != nil {
+	callStandsForBatch := attempt.Range.To-attempt.Range.From == 1 || h.job.Phase.HasEnded()
+	if !callStandsForBatch || o != nil {
 		it = item{
 			itemLabel: itemLabel{name: cmp.Or(o.GetInputName(), attempt.inputName)},
 			attempts:  1,
@@ -200,12 +211,13 @@ func (h *History) RecordUnfinishedAttempt(attempt RunningAttempt, o *workpb.Outc
 			it = itemFromCall(call)
 		}
 	}
+
 	it.lastError = truncateText(cmp.Or(protocol.WithoutInput(o.GetFailure()), reason, it.lastError))
 	it.failedOnBadRecord = o.GetClass() == model.ClassBadData
 	h.getOrAddStage(attempt.Range.Stage).earlierAttempts.addAttempt(attempt.Range, attempt.Worker, it)
 }
 
-// RecordFailedCall notes the record at which a batch has stopped.
+// RecordFailedCall records the record at which a batch has stopped.
 func (h *History) RecordFailedCall(r model.Range, worker model.WorkerID, stop *workpb.EarlyStop) {
 	it := item{attempts: 1, lastError: truncateText(stop.Failure.GetMessage())}
 	if stop.FailedCall != nil {
@@ -214,7 +226,7 @@ func (h *History) RecordFailedCall(r model.Range, worker model.WorkerID, stop *w
 	h.getOrAddStage(r.Stage).earlierAttempts.addAttempt(r, worker, it)
 }
 
-// findFailedCall returns the failed call in o.Calls that belongs to a bad record, or nil if there is none.
+// findFailedCall returns the failed call in o.NotableCalls that belongs to a bad record, or nil if there is none.
 func findFailedCall(o *workpb.Outcome, bad *pb.BadRecord) *pb.Item {
 	for _, call := range o.NotableCalls {
 		if call.State == itemFailed && itemFromCall(call).itemLabel == itemFromBadRecord(bad).itemLabel {
@@ -237,35 +249,40 @@ func (h *History) recordDeadLetteredItems(o *workpb.Outcome) {
 	}
 }
 
-// recordFinishedItems turns the history of a successful batch into finished items.
+// recordFinishedItems turns a successful batch, together with its earlier attempts, into finished items.
 func (h *History) recordFinishedItems(o *workpb.Outcome, worker model.WorkerID) {
 	r := model.RangeFromProto(o.Range)
 	finished := &h.finishedItems
-	p := h.job.StagePlan(r.Stage)
+	stagePlan := h.job.StagePlan(r.Stage)
 	earlier := h.getOrAddStage(r.Stage).earlierAttempts.takeSummary(r, worker)
 	fresh := item{stage: r.Stage, worker: worker}
+
 	for _, bad := range o.Failure.GetBadRecords() {
 		if findFailedCall(o, bad) == nil {
 			finished.addFailed(fresh.withLaterAttempts(itemFromBadRecord(bad)))
 		}
 	}
+
+	// A failure that one bad record has caused doesn't count as an attempt at the other records.
 	if earlier.failedOnBadRecord {
 		earlier = fresh
 	}
-	switch repeated := earlier.attempts > 0; {
-	case p.Cut.GetSerial():
+
+	switch {
+	case stagePlan.Cut.GetSerial(): // a stream lists only its bad records
 		return
-	case p.Calls != nil:
+	case stagePlan.Calls != nil:
 		finished.addCalls(o, earlier)
 		return
-	case repeated:
+	case earlier.attempts > 0:
 		finished.retriedCount++
-	case model.IsScanStage(p):
+	case model.IsScanStage(stagePlan):
 		finished.doneCount++
 	default: // list no item: the batch reads intermediate data, whose name means nothing to users
 		return
 	}
-	finished.addSucceeded(earlier.withLaterAttempts(item{itemLabel: itemLabel{name: o.InputName}, attempts: 1, elapsed: o.Elapsed.AsDuration()}))
+	latest := item{itemLabel: itemLabel{name: o.InputName}, attempts: 1, elapsed: o.Elapsed.AsDuration()}
+	finished.addSucceeded(earlier.withLaterAttempts(latest))
 }
 
 // addCalls adds an item for each call that a batch has reported. If the batch had earlier attempts, they are added
@@ -277,14 +294,18 @@ func (f *finishedItems) addCalls(o *workpb.Outcome, earlier item) {
 		retried = good
 	}
 	f.retriedCount += retried
-	f.doneCount = f.doneCount + good - retried
+	f.doneCount += good - retried
+
 	if o.Counters.GetRecordsIn() > 1 {
 		earlier = earlier.asPartOfBatch()
-	} else if earlier.isRecord && len(o.NotableCalls) == 0 && good > 0 { // the call was too fast to be reported, so add its item here
+	} else if earlier.isRecord && len(o.NotableCalls) == 0 && good > 0 {
+		// The call was too fast to be reported, so add its item here.
 		f.addSucceeded(earlier.withLaterAttempts(item{attempts: 1}))
 	}
+
 	for _, call := range o.NotableCalls {
-		if it := earlier.withLaterAttempts(itemFromCall(call)); call.State == itemFailed {
+		it := earlier.withLaterAttempts(itemFromCall(call))
+		if call.State == itemFailed {
 			f.addFailed(it)
 		} else {
 			f.addSucceeded(it)

@@ -13,11 +13,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file builds the table that shows the status of a job's items, such as its files or records. The rows come from
+// the running attempts, the job's failure, the unfinished ranges and the finished batches. The table's size is limited,
+// so the most important states are added first, and items that don't fit are only counted.
+
 // loadItemsFromState adds the failed items that are in the job's durable state.
 func (h *History) loadItemsFromState() {
 	j := h.job
 	h.startedMidJob = j.Plan != nil || j.ReopenedAt > 0
-	add := func(records int64, reports []*pb.Failure) {
+
+	addBadRecords := func(records int64, reports []*pb.Failure) {
 		for _, f := range reports {
 			for _, bad := range f.BadRecords {
 				// Add no more items than there are bad records. If a stage ran again, it may have reported a
@@ -30,17 +35,24 @@ func (h *History) loadItemsFromState() {
 		}
 	}
 	all, stageFailing := countBadRecords(j)
-	add(stageFailing, j.FailedRecordReports)
-	add(all-stageFailing, j.SkippedRecordReports)
+	addBadRecords(stageFailing, j.FailedRecordReports)
+	addBadRecords(all-stageFailing, j.SkippedRecordReports)
+
+	// Restore the earlier attempts at ranges that have failed and are not finished yet.
 	for n := 1; n < len(j.Stages) && !j.StagePlan(n).Cut.GetSerial(); n++ {
-		for _, x := range j.Stages[n].FailedRanges.List {
-			f := x.Value.Detail
-			it := item{stage: n, attempts: x.Value.AttemptsUsed, lastError: truncateText(f.GetMessage()), failedOnBadRecord: x.Value.Class == model.ClassBadData}
-			if x.Value.ExtraAttemptState > 0 && len(f.GetBadRecords()) > 0 {
-				it = it.withLaterAttempts(itemFromBadRecord(f.BadRecords[0]))
+		for _, failed := range j.Stages[n].FailedRanges.List {
+			failure := failed.Value.Detail
+			it := item{
+				stage:             n,
+				attempts:          failed.Value.AttemptsUsed,
+				lastError:         truncateText(failure.GetMessage()),
+				failedOnBadRecord: failed.Value.Class == model.ClassBadData,
+			}
+			if failed.Value.ExtraAttemptState > 0 && len(failure.GetBadRecords()) > 0 {
+				it = it.withLaterAttempts(itemFromBadRecord(failure.BadRecords[0]))
 				it.attempts += j.StagePlan(n).Calls.GetRetries()
 			}
-			h.getOrAddStage(n).earlierAttempts.putSummary(x.From, x.To, it)
+			h.getOrAddStage(n).earlierAttempts.putSummary(failed.From, failed.To, it)
 		}
 	}
 }
@@ -54,37 +66,42 @@ func (h *History) buildItemTable(running []RunningAttempt, now model.Time) *pb.I
 		h = New(h.job, 0)
 		fatal = nil
 	}
-	table := &pb.ItemTable{LacksHistory: h.startedMidJob}
-	bytes := 0
-	files := map[string]*workpb.Fragment{}
+
+	filesByPath := map[string]*workpb.Fragment{}
 	for _, f := range h.job.Plan.Fragments[:min(len(h.job.Plan.Fragments), maxItemRows)] {
-		files[f.Path] = f
+		filesByPath[f.Path] = f
 	}
-	add := func(state pb.ItemState, items []item, all int64) {
-		all = max(all, int64(len(items)))
+
+	table := &pb.ItemTable{LacksHistory: h.startedMidJob}
+	textBytes := 0
+	// addRows lists as many items as fit. The total also counts the items in that state that were not retained.
+	addRows := func(state pb.ItemState, items []item, total int64) {
+		unlisted := max(total, int64(len(items)))
 		for _, it := range items {
-			if f := files[it.file]; f != nil && it.file != "" {
+			if f := filesByPath[it.file]; f != nil && it.file != "" {
 				it.file = truncateText(redactedFileName(f))
 			}
-			bytes += it.textBytes()
-			if len(table.Rows) == maxItemRows || bytes > maxItemTableBytes {
+			textBytes += it.textBytes()
+			if len(table.Rows) == maxItemRows || textBytes > maxItemTableBytes {
 				break
 			}
 			table.Rows = append(table.Rows, h.itemToProto(it, state))
-			all--
+			unlisted--
 		}
-		if all > 0 {
-			table.Unlisted = append(table.Unlisted, &pb.ItemCount{State: state, Items: all})
+		if unlisted > 0 {
+			table.Unlisted = append(table.Unlisted, &pb.ItemCount{State: state, Items: unlisted})
 		}
 	}
-	bad, _ := countBadRecords(h.job)
+
+	badRecords, _ := countBadRecords(h.job)
 	active, busy := h.runningItems(running, now)
 	// Add the running items first, so that a stuck item is listed even if the table fills up.
-	add(itemRunning, active[:min(len(active), maxRunningItems)], int64(len(active)))
-	add(itemFailed, slices.Concat(fatal, h.finishedItems.failed), bad+int64(len(fatal)))
-	add(itemUnfinished, h.unfinishedItems(busy), 0)
-	add(itemRetried, h.finishedItems.retried, h.finishedItems.retriedCount)
-	add(itemDone, h.finishedItems.slowest, h.finishedItems.doneCount)
+	addRows(itemRunning, active[:min(len(active), maxRunningItems)], int64(len(active)))
+	addRows(itemFailed, slices.Concat(fatal, h.finishedItems.failed), badRecords+int64(len(fatal)))
+	addRows(itemUnfinished, h.unfinishedItems(busy), 0)
+	addRows(itemRetried, h.finishedItems.retried, h.finishedItems.retriedCount)
+	addRows(itemDone, h.finishedItems.slowest, h.finishedItems.doneCount)
+
 	slices.SortStableFunc(table.Rows, protocol.CompareItems)
 	return table
 }
@@ -96,57 +113,63 @@ func (h *History) itemsThatFailedJob() (items []item) {
 	if r.Stage == 0 || r.Stage >= len(h.job.Stages) {
 		return nil
 	}
-	history := h.peekStage(r.Stage).earlierAttempts.summaryForRange(r)
-	bad := failure.Detail.GetBadRecords()
-	for _, b := range bad {
-		items = append(items, history.withLaterAttempts(itemFromBadRecord(b)))
+
+	earlier := h.peekStage(r.Stage).earlierAttempts.summaryForRange(r)
+	badRecords := failure.Detail.GetBadRecords()
+	for _, bad := range badRecords {
+		items = append(items, earlier.withLaterAttempts(itemFromBadRecord(bad)))
 	}
-	if len(bad) > 0 || h.job.StagePlan(r.Stage).Cut.GetSerial() {
+	if len(badRecords) > 0 || h.job.StagePlan(r.Stage).Cut.GetSerial() {
 		return items
 	}
-	if history.name == "" && len(failure.Splits) == 1 {
-		history.name = truncateText(redactedFileName(failure.Splits[0].Source))
+
+	// No single record is to blame, so the item is the whole batch.
+	if earlier.name == "" && len(failure.Splits) == 1 {
+		earlier.name = truncateText(redactedFileName(failure.Splits[0].Source))
 	}
-	history.lastError = truncateText(cmp.Or(history.lastError, failure.Detail.GetMessage(), failure.Reason))
-	return []item{history}
+	earlier.lastError = truncateText(cmp.Or(earlier.lastError, failure.Detail.GetMessage(), failure.Reason))
+	return []item{earlier}
 }
 
 // runningItems returns the items that are being processed, oldest first. The result busy holds the positions of
 // these items, with one set for each stage.
 func (h *History) runningItems(running []RunningAttempt, now model.Time) (items []item, busy []batching.PositionSet) {
 	busy = make([]batching.PositionSet, len(h.job.Stages))
-	for _, x := range running {
-		if !x.IsInItemTable {
+	for _, attempt := range running {
+		if !attempt.IsInItemTable {
 			continue
 		}
-		if history := h.peekStage(x.stage).earlierAttempts.summaryForRange(x.Range); x.hasReported || history.attempts > 0 {
-			history.worker = x.Worker
-			items = append(items, history.withLaterAttempts(x.currentItem(now)))
-			busy[x.stage].Add(x.Range.From, x.Range.To)
+		earlier := h.peekStage(attempt.stage).earlierAttempts.summaryForRange(attempt.Range)
+		if attempt.hasReported || earlier.attempts > 0 {
+			earlier.worker = attempt.Worker
+			items = append(items, earlier.withLaterAttempts(attempt.currentItem(now)))
+			busy[attempt.stage].Add(attempt.Range.From, attempt.Range.To)
 		}
 	}
+
 	slices.SortStableFunc(items, func(a, b item) int { return cmp.Compare(b.elapsed, a.elapsed) })
 	return items, busy
 }
 
 // unfinishedItems returns the items that were attempted, and are neither running nor done. It leaves out the item
-// that caused the job to fail.
+// that caused the job to fail, by adding its range to busy.
 func (h *History) unfinishedItems(busy []batching.PositionSet) (items []item) {
 	failedRange := model.RangeFromProto(h.job.Failure.GetRange())
-	for n, g := range h.job.Stages[:min(len(h.stages), len(h.job.Stages))] {
+	for n, stage := range h.job.Stages[:min(len(h.stages), len(h.job.Stages))] {
 		if n == failedRange.Stage {
 			busy[n].Add(failedRange.From, failedRange.To)
 		}
-		for _, x := range h.stages[n].earlierAttempts.List {
+		for _, span := range h.stages[n].earlierAttempts.List {
 			// Skip complete stages. A LIMIT can complete a stage while some of its items are unfinished.
-			if !g.IsComplete() && !busy[n].Overlaps(x.From, x.To) {
-				items = append(items, x.Value)
+			if !stage.IsComplete() && !busy[n].Overlaps(span.From, span.To) {
+				items = append(items, span.Value)
 			}
 		}
 	}
 	return items
 }
 
+// itemToProto converts an item to a row of the table, under a name that the user can recognize.
 func (h *History) itemToProto(it item, state pb.ItemState) *pb.Item {
 	switch {
 	case it.file != "" && h.job.Plan.GetFormat() == pb.Format_FORMAT_FILES:
@@ -156,14 +179,22 @@ func (h *History) itemToProto(it item, state pb.ItemState) *pb.Item {
 		}
 		it.file = ""
 		it.offset = 0
-	case it.isRecord:
+	case it.isRecord: // the record is its own name
 	case it.name == "":
 		it.name = "a batch of stage " + stageDisplayName(h.job.Plan, it.stage)
 	case it.isPartOfInput:
 		it.name = truncateText("a part of " + it.name)
 	}
+
 	return &pb.Item{
-		Name: it.name, File: it.file, Offset: it.offset, State: state, Stage: uint32(it.stage),
-		Attempts: it.attempts, Time: model.DurationOrNil(it.elapsed), Error: it.lastError, Worker: string(it.worker),
+		Name:     it.name,
+		File:     it.file,
+		Offset:   it.offset,
+		State:    state,
+		Stage:    uint32(it.stage),
+		Attempts: it.attempts,
+		Time:     model.DurationOrNil(it.elapsed),
+		Error:    it.lastError,
+		Worker:   string(it.worker),
 	}
 }

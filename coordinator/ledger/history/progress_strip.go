@@ -13,13 +13,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// maxStripCells limits the cells of a strip, the bar that shows which parts of a job's input are done.
+// A progress strip is the bar that shows which parts of a job's input are done, running or bad. It consists of equal
+// cells, and each scanning stage occupies one section of it. The strip is not stored: buildProgressStrip draws it on
+// request, from the job's durable state and its running attempts.
+
+// maxStripCells limits the cells of a strip.
 const maxStripCells = 400
 
 // cellRoundingTolerance is the tolerance for floating-point errors, as a fraction of a cell.
 const cellRoundingTolerance = 1e-9
 
-// MarkBadRecords notes that a range of a scanning stage has bad records.
+// MarkBadRecords records that a range of a scanning stage has bad records.
 func (h *History) MarkBadRecords(stage int, from, to model.Position) {
 	bad := &h.getOrAddStage(stage).badRecordPositions
 	// The list is getting long. Widen the range to a whole cell, so that it is more likely to merge with its
@@ -33,7 +37,7 @@ func (h *History) MarkBadRecords(stage int, from, to model.Position) {
 // stripSection is the part of a strip that shows one scanning stage.
 type stripSection struct {
 	cells                        []*pb.StripCell // all cells of the strip, including those of other sections
-	cellOffset, cellsPerPosition float64         // position p is drawn at cell offset + p*scale
+	cellOffset, cellsPerPosition float64         // position p is drawn at cellOffset + p*cellsPerPosition
 }
 
 // coveredCells yields each cell that the range [from, to) touches, together with the fraction of the cell that is
@@ -43,16 +47,20 @@ func (s stripSection) coveredCells(from, to model.Position) iter.Seq2[*pb.StripC
 		left := s.cellOffset + float64(from)*s.cellsPerPosition
 		right := s.cellOffset + float64(to)*s.cellsPerPosition
 		for i := min(int(left+cellRoundingTolerance), len(s.cells)-1); i < len(s.cells); i++ {
-			end := float64(i + 1)
-			if !yield(s.cells[i], float32(max(min(right, end)-max(left, end-1), 0))) || right <= end+cellRoundingTolerance {
+			cellEnd := float64(i + 1)
+			covered := max(min(right, cellEnd)-max(left, cellEnd-1), 0)
+			if !yield(s.cells[i], float32(covered)) {
+				return
+			}
+			if right <= cellEnd+cellRoundingTolerance {
 				return
 			}
 		}
 	}
 }
 
-// buildProgressStrip returns the cells of the job's progress bar, which shows the scanning stages side by side. Each stage's
-// width is proportional to the size of its input. It returns nil for a stream.
+// buildProgressStrip returns the cells of the job's progress bar, which shows the scanning stages side by side. Each
+// stage's width is proportional to the size of its input. It returns nil for a stream.
 func (h *History) buildProgressStrip(running []RunningAttempt, now model.Time) []*pb.StripCell {
 	var weight, positions float64
 	for _, stage := range h.job.ScanStages() {
@@ -62,33 +70,37 @@ func (h *History) buildProgressStrip(running []RunningAttempt, now model.Time) [
 	if weight == 0 || h.job.Plan.Stages[0].Cut.GetSerial() {
 		return nil
 	}
-	s := stripSection{cells: make([]*pb.StripCell, int(min(positions, maxStripCells)))}
-	for i := range s.cells {
-		s.cells[i] = &pb.StripCell{}
+
+	section := stripSection{cells: make([]*pb.StripCell, int(min(positions, maxStripCells)))}
+	for i := range section.cells {
+		section.cells[i] = &pb.StripCell{}
 	}
+
 	for n, stage := range h.job.ScanStages() {
 		if stage.PositionCount == 0 {
 			continue
 		}
-		length := float64(len(s.cells)) * float64(stage.ProgressWeight) / weight
-		s.cellsPerPosition = length / float64(stage.PositionCount)
-		h.drawDoneRanges(s, n)
-		h.drawBadRanges(s, n)
-		h.drawFileNames(s, n)
-		for _, x := range running {
+		sectionCells := float64(len(section.cells)) * float64(stage.ProgressWeight) / weight
+		section.cellsPerPosition = sectionCells / float64(stage.PositionCount)
+
+		h.drawDoneRanges(section, n)
+		h.drawBadRanges(section, n)
+		h.drawFileNames(section, n)
+		for _, attempt := range running {
 			// Skip the attempts of a complete stage. They only merge outputs, and read no input.
-			if x.stage == n && !stage.IsComplete() {
-				s.drawRunningAttempt(x, now)
+			if attempt.stage == n && !stage.IsComplete() {
+				section.drawRunningAttempt(attempt, now)
 			}
 		}
-		s.cellOffset += length
+		section.cellOffset += sectionCells
 	}
-	return s.cells
+	return section.cells
 }
 
 func (h *History) drawDoneRanges(s stripSection, stage int) {
 	done := h.job.Stages[stage].DoneRanges.List
 	for i := 0; i < len(done); i++ {
+		// Draw adjacent ranges as one.
 		from := done[i].From
 		for i+1 < len(done) && done[i+1].From == done[i].To {
 			i++
@@ -99,31 +111,34 @@ func (h *History) drawDoneRanges(s stripSection, stage int) {
 	}
 }
 
-func (s stripSection) drawRunningAttempt(x RunningAttempt, now model.Time) {
-	for cell, share := range s.coveredCells(x.Range.From, x.Range.To) {
+// drawRunningAttempt marks the attempt's range as running. Each cell names the worker of its oldest attempt.
+func (s stripSection) drawRunningAttempt(attempt RunningAttempt, now model.Time) {
+	for cell, share := range s.coveredCells(attempt.Range.From, attempt.Range.To) {
 		cell.Running = min(cell.Running+share, 1-cell.Done) // capped, since speculative attempts overlap
-		if age := now.Sub(x.startedAt); cell.Age == nil || age > cell.Age.AsDuration() {
-			cell.Worker = string(x.Worker)
+		if age := now.Sub(attempt.startedAt); cell.Age == nil || age > cell.Age.AsDuration() {
+			cell.Worker = string(attempt.Worker)
 			cell.Age = durationpb.New(age)
 		}
 	}
 }
 
+// drawBadRanges marks the cells that contain bad records, dead letters or failed batches.
 func (h *History) drawBadRanges(s stripSection, stage int) {
 	mark := func(from, to model.Position) {
 		for cell := range s.coveredCells(from, to) {
 			cell.Bad = true
 		}
 	}
+
 	durable := h.job.Stages[stage]
-	for _, x := range h.peekStage(stage).badRecordPositions.List {
-		mark(x.From, x.To)
+	for _, span := range h.peekStage(stage).badRecordPositions.List {
+		mark(span.From, span.To)
 	}
-	for _, x := range durable.DeadLetteredRanges.List {
-		mark(x.From, x.To)
+	for _, span := range durable.DeadLetteredRanges.List {
+		mark(span.From, span.To)
 	}
-	for _, x := range durable.FailedRanges.List {
-		mark(x.From, x.To)
+	for _, span := range durable.FailedRanges.List {
+		mark(span.From, span.To)
 	}
 	if r := h.job.Failure.GetRange(); int(r.GetStage()) == stage {
 		mark(model.Position(r.From), model.Position(r.To))
@@ -147,8 +162,8 @@ func (h *History) drawFileNames(s stripSection, stage int) {
 	}
 }
 
-// truncatedFileName returns a file's name for display, and cuts off the start of a long name. It masks secrets before it
-// shortens the name, because masking needs the whole URL.
+// truncatedFileName returns a file's name for display, and cuts off the start of a long name. It masks secrets before
+// it shortens the name, because masking needs the whole URL.
 func truncatedFileName(f *workpb.Fragment) string {
 	name := redactedFileName(f)
 	if extra := len(name) - maxNameBytes; extra > 0 {

@@ -13,7 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A pb.JobDetail has at most maxShownStages stages. Each stage shows at most maxShownSteps steps and maxShownReads inputs.
+// A pb.JobDetail has at most maxShownStages stages. Each stage shows at most maxShownSteps steps and maxShownReads
+// inputs.
 const maxShownStages, maxShownSteps, maxShownReads = 100, 16, 32
 
 // stageHistory holds the measurements of one stage that are not part of the job's durable state.
@@ -26,6 +27,7 @@ type stageHistory struct {
 	earlierAttempts              rangeAttempts
 }
 
+// getOrAddStage returns the history of stage n for modification. The pointer is valid until a later stage is added.
 func (h *History) getOrAddStage(n int) *stageHistory {
 	for len(h.stages) <= n {
 		// A new entry starts with the slot time that the stage has used under earlier leaders.
@@ -34,7 +36,7 @@ func (h *History) getOrAddStage(n int) *stageHistory {
 	return &h.stages[n]
 }
 
-// peekStage returns a copy of a stage's history.
+// peekStage returns a copy of a stage's history, without adding an entry for a stage that has not begun.
 func (h *History) peekStage(n int) stageHistory {
 	if n < len(h.stages) {
 		return h.stages[n]
@@ -42,6 +44,7 @@ func (h *History) peekStage(n int) stageHistory {
 	return stageHistory{slotTime: h.job.Stages[n].AllRoundTotals().TotalBatchTime}
 }
 
+// addStepTimes adds the time that a finished batch has spent in each step.
 func (s *stageHistory) addStepTimes(p *workpb.StagePlan, o *workpb.Outcome) {
 	for i, took := range o.StepTimes[:min(len(o.StepTimes), len(p.Steps), maxShownSteps)] {
 		if i == len(s.stepTimes) {
@@ -63,44 +66,50 @@ func (h *History) stagesToShow() []int {
 			others = append(others, n)
 		}
 	}
+
 	slices.SortStableFunc(others, func(a, b int) int { return cmp.Compare(h.peekStage(b).slotTime, h.peekStage(a).slotTime) })
 	all := append(first, others...)
 	return slices.Sorted(slices.Values(all[:min(len(all), maxShownStages)]))
 }
 
+// buildStageStats returns the statistics of the stages to show.
 func (h *History) buildStageStats(running []RunningAttempt, now model.Time) (list []*pb.StageStats) {
 	for _, n := range h.stagesToShow() {
-		durable, s := h.job.Stages[n], h.peekStage(n)
-		m := &pb.StageStats{
-			Index:   uint32(n),
-			Name:    stageDisplayName(h.job.Plan, n),
-			Reads:   upstreamStages(h.job.Plan, n),
-			Done:    durable.IsComplete(),
-			Batches: durable.AllRoundTotals().BatchCount,
+		durable := h.job.Stages[n]
+		stats := &pb.StageStats{
+			Index:    uint32(n),
+			Name:     stageDisplayName(h.job.Plan, n),
+			Reads:    upstreamStages(h.job.Plan, n),
+			Done:     durable.IsComplete(),
+			Batches:  durable.AllRoundTotals().BatchCount,
+			Counters: model.AddCounters(nil, durable.AllRoundTotals().Counters),
 		}
-		m.Counters = model.AddCounters(nil, durable.AllRoundTotals().Counters)
-		if m.Counters != nil {
-			// the job's status already has their totals
-			m.Counters.Custom = nil
-			m.Counters.Notes = nil
+		if stats.Counters != nil {
+			// The job's status already has the totals of these.
+			stats.Counters.Custom = nil
+			stats.Counters.Notes = nil
 		}
+
+		// Add the running attempts to a copy, because the history counts an attempt only when it ends.
+		measured := h.peekStage(n)
 		for _, attempt := range running {
 			if attempt.stage == n {
-				m.Running++
-				s.slotTime += now.Sub(attempt.startedAt) * time.Duration(attempt.slots)
-				s.lastActiveAt = now
+				stats.Running++
+				measured.slotTime += now.Sub(attempt.startedAt) * time.Duration(attempt.slots)
+				measured.lastActiveAt = now
 			}
 		}
-		m.SlotTime = durationpb.New(s.slotTime)
-		m.Elapsed = model.DurationOrNil(s.lastActiveAt.Sub(s.firstStartedAt))
+		stats.SlotTime = durationpb.New(measured.slotTime)
+		stats.Elapsed = model.DurationOrNil(measured.lastActiveAt.Sub(measured.firstStartedAt))
+
 		steps := h.job.StagePlan(n).Steps
 		for i, step := range steps[:min(len(steps), maxShownSteps)] {
-			m.Steps = append(m.Steps, &pb.StepStats{Name: truncateName(stepDisplayName(step))})
-			if i < len(s.stepTimes) {
-				m.Steps[i].Time = durationpb.New(s.stepTimes[i])
+			stats.Steps = append(stats.Steps, &pb.StepStats{Name: truncateName(stepDisplayName(step))})
+			if i < len(measured.stepTimes) {
+				stats.Steps[i].Time = durationpb.New(measured.stepTimes[i])
 			}
 		}
-		list = append(list, m)
+		list = append(list, stats)
 	}
 	return list
 }

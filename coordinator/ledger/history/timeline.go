@@ -11,11 +11,15 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
+// A timeline is the chart of a job's activity. Time runs along its columns, each of which has one sample of
+// measurements, and its rows show the attempts in the workers' slots. Every event first calls advanceTo, and then
+// updates the columns up to the present. An attempt is drawn when it ends, so buildTimeline adds the running ones.
+
 // MaxTimelineColumns is the maximum number of columns that the API allows in a timeline.
 const MaxTimelineColumns = 240
 
-// initialColumnWidth is the initial width of a timeline's columns. It is chosen so that repeated doubling leads to whole
-// seconds.
+// initialColumnWidth is the initial width of a timeline's columns. It is chosen so that repeated doubling leads to
+// whole seconds.
 const initialColumnWidth = time.Second / 512
 
 // timeline divides a job's running time into columns of equal width. When it runs out of columns, it merges each
@@ -53,9 +57,13 @@ type columnSample struct {
 
 func (s columnSample) mergedWithNext(next columnSample) columnSample {
 	return columnSample{
-		gauges: s.gauges.mergedWithNext(next.gauges), finishedBatches: s.finishedBatches + next.finishedBatches, batchRecords: s.batchRecords + next.batchRecords,
-		batchTime: s.batchTime + next.batchTime, timeBetweenBatches: s.timeBetweenBatches + next.timeBetweenBatches,
-		slotTime: s.slotTime + next.slotTime, recordsRead: s.recordsRead + next.recordsRead,
+		gauges:             s.gauges.mergedWithNext(next.gauges),
+		finishedBatches:    s.finishedBatches + next.finishedBatches,
+		batchRecords:       s.batchRecords + next.batchRecords,
+		batchTime:          s.batchTime + next.batchTime,
+		timeBetweenBatches: s.timeBetweenBatches + next.timeBetweenBatches,
+		slotTime:           s.slotTime + next.slotTime,
+		recordsRead:        s.recordsRead + next.recordsRead,
 	}
 }
 
@@ -84,7 +92,7 @@ func (t *timeline) timeInColumnSince(column int, from model.Time) time.Duration 
 // advanceTo moves the timeline's current time forward. It records the busy slots and the gauges in each column that
 // it passes.
 func (t *timeline) advanceTo(to model.Time) {
-	if t.columnWidth == 0 {
+	if t.columnWidth == 0 { // this is the first event
 		t.startedAt = to
 		t.now = to
 		t.lastBatchDoneAt = to
@@ -94,12 +102,16 @@ func (t *timeline) advanceTo(to model.Time) {
 	if to <= t.now {
 		return
 	}
+
+	// Double the columns' width until the new time fits.
 	for to >= t.columnStart(t.maxColumns) {
-		t.columnWidth, t.samples = 2*t.columnWidth, mergeAdjacentPairs(t.samples, columnSample.mergedWithNext)
+		t.columnWidth *= 2
+		t.samples = mergeAdjacentPairs(t.samples, columnSample.mergedWithNext)
 		for _, r := range t.rows {
 			r.cells = mergeAdjacentPairs(r.cells, timelineCell.mergedWithNext)
 		}
 	}
+
 	from := t.now
 	t.now = to
 	for i := len(t.samples) - 1; t.columnStart(i) <= to; i++ {
@@ -134,14 +146,15 @@ func (t *timeline) addBatch(records int64, took time.Duration) {
 	t.lastBatchDoneAt = t.now
 }
 
-// drawAttempt draws an attempt in a row, from the attempt's start to the current time. If the attempt has ended, drawAttempt
-// leaves the last column free for the slot's next attempt.
+// drawAttempt draws an attempt in a row, from the attempt's start to the current time. If the attempt has ended,
+// drawAttempt leaves the last column free for the slot's next attempt.
 func (t *timeline) drawAttempt(r *timelineRow, a *Attempt, outcome pb.SpanOutcome) {
 	from := t.columnAt(a.startedAt)
 	to := max(len(t.samples)-1, from+1)
 	if outcome == pb.SpanOutcome_SPAN_OUTCOME_RUNNING {
 		to = len(t.samples)
 	}
+
 	r.growToColumns(to)
 	for i := from; i < to; i++ {
 		c := &r.cells[i]
@@ -153,58 +166,63 @@ func (t *timeline) drawAttempt(r *timelineRow, a *Attempt, outcome pb.SpanOutcom
 
 // buildTimeline returns the job's timeline as a message, including the running attempts. It draws them on a copy, so
 // the history doesn't change. It returns nil before the first attempt.
-func (h *History) buildTimeline(running []RunningAttempt, wanted int, now model.Time, skew time.Duration) *pb.Timeline {
+func (h *History) buildTimeline(running []RunningAttempt, wantedSlots int, now model.Time, skew time.Duration) *pb.Timeline {
 	t := h.liveTimeline
 	if len(t.rows) == 0 {
 		return nil
 	}
+
 	t.samples = slices.Clone(t.samples)
 	t.rows = t.rows.clone()
-	t.gauges.wantedSlots = float32(wanted)
+	t.gauges.wantedSlots = float32(wantedSlots)
 	t.advanceTo(now)
-	for _, x := range running {
-		t.drawAttempt(t.rows[slices.Index(h.liveTimeline.rows, x.timelineRow.resolveMerged())], x.Attempt, pb.SpanOutcome_SPAN_OUTCOME_RUNNING)
-		t.distributeRecords(h.estimateUnreportedRecords(x.Attempt, now), x.countedAt)
+	for _, attempt := range running {
+		row := slices.Index(h.liveTimeline.rows, attempt.timelineRow.resolveMerged())
+		t.drawAttempt(t.rows[row], attempt.Attempt, pb.SpanOutcome_SPAN_OUTCOME_RUNNING)
+		t.distributeRecords(h.estimateUnreportedRecords(attempt.Attempt, now), attempt.countedAt)
 	}
-	m := &pb.Timeline{Start: wallClockTimestamp(t.startedAt, skew), Width: durationpb.New(t.columnWidth)}
+
+	msg := &pb.Timeline{Start: wallClockTimestamp(t.startedAt, skew), Width: durationpb.New(t.columnWidth)}
 	for i, s := range t.samples {
-		m.Samples = append(m.Samples, s.toProto(t.timeInColumnSince(i, t.startedAt)))
-	}
-	// The last column is still too short for meaningful rates, so reuse the rates of the previous column.
-	if n := len(m.Samples) - 1; n > 0 && t.timeInColumnSince(n, t.startedAt) < t.columnWidth/2 {
-		last := m.Samples[n]
-		before := m.Samples[n-1]
-		last.RecordsPerSecond = before.RecordsPerSecond
-		last.BusySlots = before.BusySlots
-		last.WantedSlots = max(float32(wanted), before.BusySlots)
+		msg.Samples = append(msg.Samples, s.toProto(t.timeInColumnSince(i, t.startedAt)))
 	}
 	for _, r := range t.rows {
-		m.Rows = append(m.Rows, &pb.TimelineRow{Worker: string(r.worker), Spans: r.toSpans()})
+		msg.Rows = append(msg.Rows, &pb.TimelineRow{Worker: string(r.worker), Spans: r.toSpans()})
 	}
-	return m
+
+	// If the last column is still too short for meaningful rates, reuse the rates of the previous column.
+	if n := len(msg.Samples) - 1; n > 0 && t.timeInColumnSince(n, t.startedAt) < t.columnWidth/2 {
+		last, previous := msg.Samples[n], msg.Samples[n-1]
+		last.RecordsPerSecond = previous.RecordsPerSecond
+		last.BusySlots = previous.BusySlots
+		last.WantedSlots = max(float32(wantedSlots), previous.BusySlots)
+	}
+	return msg
 }
 
 // progressStallTimeout is how long an attempt may go without a progress report before the timeline assumes that it has
 // stopped reading.
 const progressStallTimeout = 5 * time.Second
 
-// estimateUnreportedRecords estimates the records that an attempt has read since its last report. Without this estimate, every
-// running job would seem to have just slowed down.
+// estimateUnreportedRecords estimates the records that an attempt has read since its last report. Without this
+// estimate, every running job would seem to have just slowed down.
 func (h *History) estimateUnreportedRecords(a *Attempt, now model.Time) float64 {
 	records := a.countedRecords
 	took := now.Sub(a.startedAt)
-	since := now.Sub(a.countedAt)
-	// The attempt has reported nothing yet, so use the stage's average speed.
-	if g := h.job.Stages[a.stage]; a.countedAt == a.startedAt {
-		records = g.Counters.GetRecordsIn()
-		took = g.TotalBatchTime
+	// If the attempt has reported nothing yet, use the stage's average speed.
+	if stage := h.job.Stages[a.stage]; a.countedAt == a.startedAt {
+		records = stage.Counters.GetRecordsIn()
+		took = stage.TotalBatchTime
 	}
-	if took <= 0 || since > progressStallTimeout {
+
+	sinceReport := now.Sub(a.countedAt)
+	if took <= 0 || sinceReport > progressStallTimeout {
 		return 0
 	}
-	return float64(records) * float64(since) / float64(took)
+	return float64(records) * float64(sinceReport) / float64(took)
 }
 
+// toProto converts a column's sums to means and rates. The length is how much of the column's time has passed.
 func (s columnSample) toProto(length time.Duration) *pb.JobSample {
 	m := &pb.JobSample{
 		Batches:      s.finishedBatches,
@@ -213,6 +231,7 @@ func (s columnSample) toProto(length time.Duration) *pb.JobSample {
 		BatchSeconds: s.epochSeconds,
 		DelaySeconds: s.epochDelaySeconds,
 	}
+
 	if n := float32(s.finishedBatches); n > 0 {
 		m.BatchRecords = float32(s.batchRecords) / n
 		m.BatchSeconds = float32Seconds(s.batchTime) / n

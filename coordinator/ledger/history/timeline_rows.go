@@ -10,9 +10,9 @@ import (
 // maxTimelineRows is the maximum number of rows in a timeline.
 const maxTimelineRows = 24
 
-// timelineRows are the lines of a timeline. Each slot gets its own row, until there are maxTimelineRows rows. After that, slots of
-// the same worker share a row. If there are more workers than rows, the extra workers share the last row. The rows
-// of one worker are always adjacent.
+// timelineRows are the lines of a timeline. Each slot gets its own row, until there are maxTimelineRows rows. After
+// that, slots of the same worker share a row. If there are more workers than rows, the extra workers share the last
+// row. The rows of one worker are always adjacent.
 type timelineRows []*timelineRow
 
 // timelineRow is one line of the timeline.
@@ -21,7 +21,8 @@ type timelineRow struct {
 	cells           []timelineCell // one cell per column, up to the last column that was drawn
 	runningAttempts int
 	isShared        bool // the row may show several attempts at the same time
-	// mergedInto is set once this row has been merged into another row. Running attempts may still point to the old row.
+	// mergedInto is set once this row has been merged into another row. Running attempts may still point to the old
+	// row.
 	mergedInto *timelineRow
 }
 
@@ -32,8 +33,13 @@ type timelineCell struct {
 	worstOutcome    uint8 // the worst pb.SpanOutcome
 }
 
+// overlaidWith combines two cells that cover the same time.
 func (c timelineCell) overlaidWith(other timelineCell) timelineCell {
-	return timelineCell{c.attemptsStarted + other.attemptsStarted, max(c.stage, other.stage), worseOutcome(c.worstOutcome, other.worstOutcome)}
+	return timelineCell{
+		attemptsStarted: c.attemptsStarted + other.attemptsStarted,
+		stage:           max(c.stage, other.stage),
+		worstOutcome:    worseOutcome(c.worstOutcome, other.worstOutcome),
+	}
 }
 
 // outcomeSeverity ranks the outcomes of attempts.
@@ -51,8 +57,8 @@ func worseOutcome(a, b uint8) uint8 {
 	return a
 }
 
-// mergedWithNext merges a cell with the cell to its right. If an attempt ends in the first cell and another starts in the
-// second, the merged cell shows the new attempt.
+// mergedWithNext merges a cell with the cell to its right. If an attempt ends in the first cell and another starts in
+// the second, the merged cell shows the new attempt.
 func (c timelineCell) mergedWithNext(next timelineCell) timelineCell {
 	if c.attemptsStarted == 0 && next.attemptsStarted > 0 {
 		return next
@@ -68,36 +74,41 @@ func (list *timelineRows) acquireRow(worker model.WorkerID) *timelineRow {
 	return r
 }
 
+// findOrAddRow returns an idle row of the worker, or else a new row. If there is no space for one, it returns a row to
+// share.
 func (list *timelineRows) findOrAddRow(worker model.WorkerID) *timelineRow {
-	var best *timelineRow
+	var leastBusy *timelineRow
 	workerRowCount := 0
 	for _, r := range *list {
 		if r.worker != worker {
 			continue
 		}
-		workerRowCount++
-		if best == nil || r.runningAttempts < best.runningAttempts {
-			best = r
-		}
 		if r.runningAttempts == 0 {
 			return r
 		}
+		workerRowCount++
+		if leastBusy == nil || r.runningAttempts < leastBusy.runningAttempts {
+			leastBusy = r
+		}
 	}
+
 	if len(*list) == maxTimelineRows {
 		list.mergeTwoRows(workerRowCount + 1)
 	}
-	switch {
-	case len(*list) < maxTimelineRows:
+	if len(*list) < maxTimelineRows {
 		return list.insertRow(worker, workerRowCount)
-	case best == nil:
-		best = (*list)[maxTimelineRows-1]
-		best.worker = ""
 	}
-	return best
+
+	if leastBusy != nil {
+		return leastBusy
+	}
+	shared := (*list)[maxTimelineRows-1]
+	shared.worker = ""
+	return shared
 }
 
-// insertRow inserts a new row for a worker, and returns it. The argument own is the number of rows that the worker
-// already has. The new row goes after these rows, or at the end of the list if there are none.
+// insertRow inserts a new row for a worker, and returns it. The new row goes after the rows that the worker already
+// has, or at the end of the list if there are none.
 func (list *timelineRows) insertRow(worker model.WorkerID, workerRowCount int) *timelineRow {
 	at := len(*list)
 	if workerRowCount > 0 {
@@ -110,26 +121,29 @@ func (list *timelineRows) insertRow(worker model.WorkerID, workerRowCount int) *
 // mergeTwoRows makes room for a new row. It finds the worker with the most rows, and merges two of that worker's rows.
 // It does nothing if no worker has more rows than the argument keep.
 func (list *timelineRows) mergeTwoRows(keep int) {
-	all := *list
-	last := 0
-	run := 1
+	rows := *list
 	// Workers share the last row only if no worker has two rows, so there is nothing to merge.
-	if all[len(all)-1].worker == "" {
+	if rows[len(rows)-1].worker == "" {
 		return
 	}
-	for i := 1; i < len(all); i++ {
+
+	// Find the last row of the longest run of rows that belong to one worker.
+	last := 0
+	run, longestRun := 1, keep
+	for i := 1; i < len(rows); i++ {
 		run++
-		if all[i].worker != all[i-1].worker {
+		if rows[i].worker != rows[i-1].worker {
 			run = 1
 		}
-		if run > keep {
-			keep = run
+		if run > longestRun {
+			longestRun = run
 			last = i
 		}
 	}
+
 	if last > 0 {
-		all[last-1].mergeRow(all[last])
-		*list = slices.Delete(all, last, last+1)
+		rows[last-1].mergeRow(rows[last])
+		*list = slices.Delete(rows, last, last+1)
 	}
 }
 
@@ -140,6 +154,7 @@ func (list *timelineRows) clone() (copies timelineRows) {
 	return copies
 }
 
+// mergeRow moves the cells and the attempts of the other row into r.
 func (r *timelineRow) mergeRow(other *timelineRow) {
 	r.growToColumns(len(other.cells))
 	for i, c := range other.cells {
@@ -170,7 +185,7 @@ func (r *timelineRow) toSpans() (list []*pb.Span) {
 	var last *pb.Span
 	for i, c := range r.cells {
 		switch {
-		case c.worstOutcome == 0:
+		case c.worstOutcome == 0: // idle
 		case r.continuesSpanAt(i):
 			last.To++
 			last.Attempts += c.attemptsStarted
@@ -202,7 +217,9 @@ func (r *timelineRow) continuesSpanAt(i int) bool {
 	if c.stage != before.stage || c.worstOutcome != before.worstOutcome {
 		return false
 	}
-	long := i+1 < len(r.cells) && r.cells[i+1].attemptsStarted == 0 && r.cells[i+1].worstOutcome != 0
-	bothShort := before.attemptsStarted > 0 && !long
+
+	// An attempt is long if it extends into the next cell. Consecutive short attempts form one span.
+	isLong := i+1 < len(r.cells) && r.cells[i+1].attemptsStarted == 0 && r.cells[i+1].worstOutcome != 0
+	bothShort := before.attemptsStarted > 0 && !isLong
 	return c.attemptsStarted == 0 || r.isShared || bothShort
 }

@@ -15,29 +15,31 @@ type ItemProgress struct {
 	Done, Total int64
 }
 
-// CountItemProgress returns the job's progress in files, invocations or records. It counts the input of finished batches. The
-// argument is the first stage's layout, or nil if that stage is not running.
+// CountItemProgress returns the job's progress in files, invocations or records. It counts the input of finished
+// batches. The argument is the first stage's layout, or nil if that stage is not running.
 func (v *JobView) CountItemProgress(layout *batching.Layout) ItemProgress {
 	items := ItemProgress{Unit: protocol.UnitRecord, Done: v.Stats.Counters.RecordsIn}
 	if v.Plan == nil || v.Plan.Stages[0].Scan != nil || v.Plan.Stages[0].Cut.GetSerial() {
 		return items
 	}
+
 	stagePlan := v.Plan.Stages[0]
-	stage := v.Stages[1]
-	runsEach := len(stagePlan.Steps) > 0 && stagePlan.Steps[0].GetCommand().GetEach()
+	stage := v.Stages[1] // the same stage, because v.Stages begins with planning
+	runsPerRecord := len(stagePlan.Steps) > 0 && stagePlan.Steps[0].GetCommand().GetEach()
 	runsProgram := slices.ContainsFunc(stagePlan.Steps, func(step *workpb.Step) bool { return step.GetCommand() != nil })
 	switch {
 	case v.RecordsAreFiles():
 		items.Unit = protocol.UnitFile
 		items.Total = int64(v.FragmentCount)
-	case runsProgram && stagePlan.Cut.GetWholeFiles() && !runsEach:
-		items = ItemProgress{protocol.UnitFile, v.finishedFileCount(layout), int64(v.FragmentCount)}
-	case runsEach:
+	case runsProgram && stagePlan.Cut.GetWholeFiles() && !runsPerRecord:
+		items = ItemProgress{Unit: protocol.UnitFile, Done: v.finishedFileCount(layout), Total: int64(v.FragmentCount)}
+	case runsPerRecord:
 		items.Unit = protocol.UnitInvocation
 		items.Total = v.inputRecordCount()
 	default:
 		items.Total = v.inputRecordCount()
 	}
+
 	// The stage may have finished without reading all input, so make the total match the count.
 	if stage.IsComplete() {
 		items.Total = items.Done
@@ -59,15 +61,16 @@ func (v *JobView) finishedFileCount(layout *batching.Layout) (n int64) {
 	case layout == nil: // an ended job has no layout, so estimate the count from the number of batches
 		return min(stage.BatchCount*int64(max(stagePlan.Cut.GetMaxFiles(), 1)), int64(v.FragmentCount))
 	}
-	for _, x := range stage.DoneRanges.List {
-		n += int64(layout.CountFragmentsEndingIn(x.From, x.To))
+
+	for _, done := range stage.DoneRanges.List {
+		n += int64(layout.CountFragmentsEndingIn(done.From, done.To))
 	}
 	return n
 }
 
 // inputRecordCount returns the number of records in the input, or 0 if the plan doesn't know that number.
 func (v *JobView) inputRecordCount() (n int64) {
-	if len(v.Plan.Fragments) != v.FragmentCount {
+	if len(v.Plan.Fragments) != v.FragmentCount { // the plan keeps its files in a separate list
 		return 0
 	}
 	for _, f := range v.Plan.Fragments {

@@ -45,8 +45,8 @@ type LeaseView struct {
 	Range             model.Range
 	FirstAndLastSplit []*workpb.Split // the first and last split of the source that the lease reads
 	Batch, Attempt    uint32
-	// Age is the time since the grant. Usual is the expected duration on this worker, or 0 if
-	// unknown. Left is the estimated remaining time.
+	// Age is the time since the grant. ExpectedDuration is the usual duration on this worker, or 0 if
+	// unknown. TimeLeft is the estimated remaining time.
 	Age, ExpectedDuration, TimeLeft model.Duration
 	// IsQueued means that the lease is queued at its worker, and has no slot yet.
 	IsQueued bool
@@ -64,14 +64,15 @@ type IneligibleWorker struct {
 // JobStats is a job's progress in numbers.
 type JobStats struct {
 	// FinishedBatches counts the finished batches of all stages, without planning, merges and commits.
-	// Running counts the active leases.
+	// ActiveLeases counts the leases that are running or queued.
 	FinishedBatches, ActiveLeases int64
-	// WorkDone and Total are the job's progress, as in state.Job.Progress.
+	// WorkDone and WorkTotal are the job's progress, as in state.Job.Progress.
 	WorkDone, WorkTotal model.Position
 	// Counters sums the counters of the accepted attempts. The input counts come from the scanning stages, the
 	// output counts from the last stage, and the custom counters from all stages.
 	Counters *pb.Counters
-	// FinishedMerges counts the finished merges. Wasted counts the finished attempts that this leader has discarded.
+	// FinishedMerges counts the finished merges. DiscardedAttempts counts the finished attempts that this leader has
+	// discarded.
 	FinishedMerges, DiscardedAttempts int64
 	// SlotTime is the job's slot time.
 	SlotTime model.SlotTime
@@ -97,16 +98,26 @@ type JobStats struct {
 	RetryingError string
 }
 
-// ComputeJobStats counts what a job has done up to a moment.
+// unknownTimeLeft is the value of JobStats.TimeLeft if there is no estimate.
+const unknownTimeLeft model.Duration = -1
+
+// ComputeJobStats counts what a job has done until now, according to its durable state.
 func ComputeJobStats(j *state.Job, now model.Time) JobStats {
 	if j.Phase.HasEnded() {
 		now = j.EndedAt
 	}
-	s := JobStats{Elapsed: now.Sub(j.SubmittedAt) - j.TimeAwaitingRetry, PausedTime: j.PauseClock.TotalUntil(now), TimeLeft: -1, SlotTime: j.SlotTime, Counters: &pb.Counters{}}
+	s := JobStats{
+		Counters:   &pb.Counters{},
+		SlotTime:   j.SlotTime,
+		Elapsed:    now.Sub(j.SubmittedAt) - j.TimeAwaitingRetry,
+		PausedTime: j.PauseClock.TotalUntil(now),
+		TimeLeft:   unknownTimeLeft,
+	}
 	if j.Plan == nil {
 		return s
 	}
-	stages := j.Stages[1:]
+
+	stages := j.Stages[1:] // stage 0 plans the job
 	for i, stage := range stages {
 		totals := stage.AllRoundTotals()
 		if !j.Plan.Stages[i].Commits {
@@ -118,37 +129,40 @@ func ComputeJobStats(j *state.Job, now model.Time) JobStats {
 		model.AddCustomCounters(s.Counters, totals.Counters.GetCustom())
 		s.Counters.Notes = note.Gather(s.Counters.Notes, note.ForClients(totals.Counters.GetNotes())...)
 	}
-	c := s.Counters
+
+	// Intermediate data is not counted: the output is that of the last stage, and the input that of the scans.
 	last := outputStage(j, stages)
-	c.RecordsOut = last.Counters.GetRecordsOut()
-	c.BytesOut = last.Counters.GetBytesOut()
-	c.FilesOut = last.Counters.GetFilesOut()
+	s.Counters.RecordsOut = last.Counters.GetRecordsOut()
+	s.Counters.BytesOut = last.Counters.GetBytesOut()
+	s.Counters.FilesOut = last.Counters.GetFilesOut()
 	for _, stage := range j.ScanStages() {
 		totals := stage.AllRoundTotals()
-		c.RecordsIn += totals.Counters.GetRecordsIn()
-		c.BytesIn += totals.Counters.GetBytesIn()
+		s.Counters.RecordsIn += totals.Counters.GetRecordsIn()
+		s.Counters.BytesIn += totals.Counters.GetBytesIn()
 		s.MeanBatchTime += totals.TotalBatchTime
 	}
+
 	if !j.Plan.Stages[0].Cut.GetSerial() { // a stream has no total, so it has no progress or remaining time
 		s.WorkDone, s.WorkTotal = j.Progress()
 		s.TimeLeft = estimateTimeLeft(j, &s)
 	}
 	if n := j.ScanBatchCount(); n > 0 {
-		s.MeanBatchRecords = float64(c.RecordsIn) / float64(n)
+		s.MeanBatchRecords = float64(s.Counters.RecordsIn) / float64(n)
 		s.MeanBatchTime /= model.Duration(n)
 	}
 	return s
 }
 
-// AddRunningProgress adds the work of running batches to the job's progress. The argument positions is how many positions
-// of the stage these batches have processed.
+// AddRunningProgress adds the work of running batches to the job's progress. The argument positions is how many
+// positions of the stage these batches have processed.
 func (s *JobStats) AddRunningProgress(j *state.Job, stage int, positions float64) {
 	if positions <= 0 {
 		return
 	}
-	// The job's progress is measured in units of Weight, so convert the positions.
-	if g := j.Stages[stage]; stage > 1 || s.WorkTotal != g.PositionCount {
-		positions *= float64(g.ProgressWeight) / j.ExpectedPositionCount(stage)
+
+	// The job's progress is measured in units of ProgressWeight, so convert the positions.
+	if durable := j.Stages[stage]; stage > 1 || s.WorkTotal != durable.PositionCount {
+		positions *= float64(durable.ProgressWeight) / j.ExpectedPositionCount(stage)
 	}
 	s.WorkDone = min(s.WorkDone+model.Position(positions), s.WorkTotal)
 	s.TimeLeft = estimateTimeLeft(j, s)
@@ -169,19 +183,22 @@ func estimateTimeLeft(j *state.Job, s *JobStats) model.Duration {
 	case j.Phase.HasEnded():
 		return 0
 	case s.WorkDone == 0:
-		return -1
+		return unknownTimeLeft
 	}
-	left := float64(s.WorkTotal-s.WorkDone) / float64(s.WorkDone)
-	if n, g := j.FirstIncompleteStage(); n > 0 && g != nil {
-		if limit := j.StagePlan(n).PrefixLimit; limit != nil && g.DonePrefixRecords > 0 && g.DonePrefixRecords < *limit {
-			left = min(left, float64(*limit-g.DonePrefixRecords)/float64(g.DonePrefixRecords))
+
+	workLeft := float64(s.WorkTotal-s.WorkDone) / float64(s.WorkDone) // as a multiple of the work done
+	// A stage with a LIMIT ends as soon as it has produced enough records.
+	if n, stage := j.FirstIncompleteStage(); n > 0 && stage != nil {
+		limit, produced := j.StagePlan(n).PrefixLimit, stage.DonePrefixRecords
+		if limit != nil && produced > 0 && produced < *limit {
+			workLeft = min(workLeft, float64(*limit-produced)/float64(produced))
 		}
 	}
-	return s.EstimateTimeForWork(left)
+	return s.EstimateTimeForWork(workLeft)
 }
 
-// EstimateTimeForWork estimates how long further work will take. The argument is the amount of that work, as a multiple of the
-// work done so far.
+// EstimateTimeForWork estimates how long further work will take. The argument is the amount of that work, as a multiple
+// of the work done so far.
 func (s *JobStats) EstimateTimeForWork(multiple float64) model.Duration {
 	return model.Duration(float64(max(s.Elapsed-s.PausedTime, 0)) * multiple)
 }
@@ -193,7 +210,7 @@ type WorkerView struct {
 	// StateReason explains the state, and may be empty.
 	StateReason string
 	Session     pb.SessionState
-	// RunningLeases counts the worker's leases that have a slot. Waiting counts the leases that wait for a slot.
+	// RunningLeases counts the worker's leases that have a slot, and QueuedLeases those that wait for one.
 	RunningLeases, QueuedLeases int
 	// ExcludedJobCount is the number of jobs from which the worker's host is excluded.
 	ExcludedJobCount int
@@ -209,13 +226,14 @@ type FailedAttempt struct {
 	Message  string             // may contain the job's secrets
 }
 
-// NewWorkerView returns a view of a worker at a time.
+// NewWorkerView returns a view of a worker's present state.
 func NewWorkerView(w *workers.Worker, now model.Time) WorkerView {
 	v := WorkerView{Worker: w, State: w.State(), Session: w.SessionState(now), RunningLeases: w.LeaseCount}
 	if w.LeasedSlots > w.Slots {
 		v.QueuedLeases = min(w.LeasedSlots-w.Slots, w.LeaseCount)
 		v.RunningLeases = w.LeaseCount - v.QueuedLeases
 	}
+
 	switch v.State {
 	case pb.WorkerState_WORKER_STATE_DRAINING:
 		v.StateReason = "it is shutting down"

@@ -9,7 +9,7 @@
 // Invariants:
 //
 //   - A batch, together with the parts into which it is split, counts against at most one host.
-//   - A [Rank] only orders workers. Some worker always has the best rank, so exclusion never stops a job.
+//   - A [Penalty] only orders workers. Some worker always has the lowest penalty, so exclusion never stops a job.
 //   - All of this state is in the leader's memory and ends with the stage.
 package blame
 
@@ -32,8 +32,8 @@ const (
 	newPoolHostTimeout = 5 * time.Minute
 )
 
-// Penalty is a set of reasons for a batch to avoid a worker. Each reason outweighs all earlier ones together, so ranks can
-// be compared as numbers, and 0 is best.
+// Penalty is a set of reasons for a batch to avoid a worker. Each reason outweighs all earlier ones together, so
+// penalties can be compared as numbers, and 0 is best.
 type Penalty uint8
 
 // The reasons to avoid a worker.
@@ -56,18 +56,19 @@ const (
 	DiskFull
 )
 
-// Location identifies a worker and its host. Host is empty if the worker names none, and such a worker is never excluded.
+// Location identifies a worker and its host. Host is empty if the worker names none, and such a worker is never
+// excluded.
 type Location struct {
 	Worker model.WorkerID
 	Host   string
 }
 
-// HostTracker records one stage's failures by host. Stages count separately, because a host that can run one stage may be
-// unable to run the program of the next.
+// HostTracker records one stage's failures by host. Stages count separately, because a host that can run one stage may
+// be unable to run the program of the next.
 type HostTracker struct {
 	leaseDuration         time.Duration
 	isStream              bool
-	streaksByHost         map[string]*failureStreak // by host; present only if the host's latest attempt failed
+	streaksByHost         map[string]*failureStreak // present only if the host's latest attempt failed
 	lastLeaseEndByHost    map[string]model.Time     // when a lease of the stage last ended on each host
 	missingInputsByWorker map[model.WorkerID]int    // how many batches' input each worker has lacked since its last success
 	// firstFailedHost is the host of the stage's first failure. A pool may start a second host until poolWaitDeadline.
@@ -75,11 +76,14 @@ type HostTracker struct {
 	poolWaitDeadline model.Time
 }
 
-// NewHostTracker returns the record of a stage without failures. The argument lease is the cluster's lease period.
+// NewHostTracker returns the tracker for a stage without failures.
 func NewHostTracker(leaseDuration time.Duration, isStream bool) *HostTracker {
 	return &HostTracker{
-		leaseDuration: leaseDuration, isStream: isStream,
-		streaksByHost: map[string]*failureStreak{}, lastLeaseEndByHost: map[string]model.Time{}, missingInputsByWorker: map[model.WorkerID]int{},
+		leaseDuration:         leaseDuration,
+		isStream:              isStream,
+		streaksByHost:         map[string]*failureStreak{},
+		lastLeaseEndByHost:    map[string]model.Time{},
+		missingInputsByWorker: map[model.WorkerID]int{},
 	}
 }
 
@@ -91,8 +95,8 @@ type failureStreak struct {
 	nextProbeAt          model.Time // when the cooldown ends
 }
 
-// BatchFailures records where and when a batch has failed. The parts of a split batch share it, and nil means that the batch
-// has not failed.
+// BatchFailures records where and when a batch has failed. The parts of a split batch share it, and nil means that the
+// batch has not failed.
 type BatchFailures struct {
 	latestLocation              Location // of the latest failure
 	firstFailedAt, lastFailedAt model.Time
@@ -108,7 +112,7 @@ func (f *BatchFailures) FailedHosts() []string {
 	return f.failedHosts
 }
 
-// SoleFailureLocation returns the place of the latest failure, and reports whether the batch has failed on that host alone.
+// SoleFailureLocation returns the location of the latest failure, and whether the batch has failed on that host alone.
 func (f *BatchFailures) SoleFailureLocation() (loc Location, isOnly bool) {
 	if f == nil {
 		return Location{}, false
@@ -116,11 +120,13 @@ func (f *BatchFailures) SoleFailureLocation() (loc Location, isOnly bool) {
 	return f.latestLocation, f.blamedStreak != nil
 }
 
-// RecordFailure records a failed attempt. It takes the batch's earlier Failure, which may be nil, and returns the new one.
+// RecordFailure records a failed attempt. It receives the batch's earlier failures, which may be nil, and returns the
+// updated ones.
 func (t *HostTracker) RecordFailure(now model.Time, loc Location, f *BatchFailures) *BatchFailures {
 	if loc.Host == "" {
 		return &BatchFailures{latestLocation: loc, firstFailedAt: now, lastFailedAt: now}
 	}
+
 	if t.firstFailedHost == "" {
 		t.firstFailedHost = loc.Host
 		t.poolWaitDeadline = now.Add(newPoolHostTimeout)
@@ -131,18 +137,31 @@ func (t *HostTracker) RecordFailure(now model.Time, loc Location, f *BatchFailur
 		t.streaksByHost[loc.Host] = streak
 	}
 	streak.failedAttempts++
-	switch {
-	case f == nil:
+
+	// The batch's first failure counts against this host.
+	if f == nil {
 		streak.unreproducedFailures++
 		if streak.unreproducedFailures == failuresToExcludeHost {
 			streak.nextProbeAt = now.Add(streak.probeCooldown)
 		}
-		return &BatchFailures{latestLocation: loc, firstFailedAt: now, lastFailedAt: now, blamedStreak: streak, failedHosts: []string{loc.Host}}
-	case f.latestLocation.Host == loc.Host:
+		return &BatchFailures{
+			latestLocation: loc,
+			firstFailedAt:  now,
+			lastFailedAt:   now,
+			blamedStreak:   streak,
+			failedHosts:    []string{loc.Host},
+		}
+	}
+
+	// Another failure on the same host says nothing about the cause.
+	if f.latestLocation.Host == loc.Host {
 		f.latestLocation = loc
 		f.lastFailedAt = now
 		return f
-	case f.blamedStreak != nil:
+	}
+
+	// A second host has reproduced the failure, so it no longer counts against the first.
+	if f.blamedStreak != nil {
 		f.blamedStreak.unreproducedFailures--
 		f.blamedStreak = nil
 	}
@@ -162,8 +181,8 @@ func (t *HostTracker) RecordSuccess(loc Location) (wasFailing bool) {
 // RecordMissingInput records that a worker has lacked a batch's input.
 func (t *HostTracker) RecordMissingInput(worker model.WorkerID) { t.missingInputsByWorker[worker]++ }
 
-// RecordLease records a new lease on a host. If the host was due for a probe, its next cooldown begins. A lease on a second
-// host ends the wait for a pool, so that a job that fails everywhere does not start one machine after another.
+// RecordLease records a new lease on a host. If the host was due for a probe, its next cooldown begins. A lease on a
+// second host ends the wait for a pool, so that a job that fails everywhere does not start one machine after another.
 func (t *HostTracker) RecordLease(now model.Time, host string) {
 	if host != t.firstFailedHost {
 		t.poolWaitDeadline = 0
@@ -183,7 +202,7 @@ func (t *HostTracker) IsHostExcluded(host string) bool {
 	return streak != nil && streak.unreproducedFailures >= failuresToExcludeHost
 }
 
-// Penalty returns the reasons for a batch to avoid a worker.
+// Penalty returns the reasons for a batch to avoid a worker. If the batch has never failed, f is nil.
 func (t *HostTracker) Penalty(now model.Time, loc Location, f *BatchFailures) (penalty Penalty) {
 	if t.missingInputsByWorker[loc.Worker] >= failuresToExcludeHost {
 		penalty |= MissingFiles
@@ -195,6 +214,7 @@ func (t *HostTracker) Penalty(now model.Time, loc Location, f *BatchFailures) (p
 	if f == nil {
 		return penalty
 	}
+
 	if f.latestLocation.Worker == loc.Worker && now < f.lastFailedAt.Add(t.leaseDuration) {
 		penalty |= FailedOnSameWorker
 	}

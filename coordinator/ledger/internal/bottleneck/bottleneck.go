@@ -1,5 +1,8 @@
 // Package bottleneck answers "why is this job slow?". It checks a stage's measurements for known signs of slowness, and
 // ranks the findings by the time that they have cost. It has no effect on scheduling.
+//
+// While a stage runs, the ledger records measurements in its [StageMetrics]. [Findings.WithStage] runs every detector
+// on those measurements, and [Findings.TopReasons] selects the findings that are worth showing to the user.
 package bottleneck
 
 import (
@@ -14,7 +17,8 @@ import (
 
 const (
 	maxReportedReasons = 3
-	// A reason is reported only if it has cost at least minReportedCost, and at least minReportedShare of its job's time.
+	// A reason is reported only if it has cost at least minReportedCost, and at least minReportedShare of its job's
+	// time.
 	minReportedCost  = 2 * time.Second
 	minReportedShare = 0.05
 	// minDiagnosableTime is how long a stage must have run or waited before it is checked for signs of slowness.
@@ -23,8 +27,8 @@ const (
 	maxFindingBytes = 1_000
 )
 
-// LiveStatus holds the facts about a stage at the present moment, such as its running batches. The totals in Stage
-// don't include them.
+// LiveStatus holds the facts about a stage at the present moment, such as its running batches. The totals in
+// StageMetrics don't include them.
 type LiveStatus struct {
 	Now                    model.Time
 	OldestRunningBatch     BatchSample      // the oldest running batch, if any
@@ -32,8 +36,8 @@ type LiveStatus struct {
 	MostFrequentErrorCount int64            // how many failures had that error
 	StreamStatus           *pb.StreamStatus // nil unless a stream is running
 
-	// RunningBatchTime is the total time of the running batches. RunningLinkWaits is the part of that time spent waiting
-	// for network links. Both are as of each batch's latest report.
+	// RunningBatchTime is the total time of the running batches. RunningLinkWaits is the part of that time spent
+	// waiting for network links. Both are as of each batch's latest report.
 	RunningBatchTime time.Duration
 	RunningLinkWaits LinkWaitTimes
 	// BatchesDelayedByLinks lists the running batches that have waited for a link.
@@ -58,8 +62,10 @@ type findingSummary struct {
 
 // IsTooBriefToDiagnose reports whether the stage has run too briefly to be checked for signs of slowness.
 func (s StageMetrics) IsTooBriefToDiagnose(now model.Time) bool {
-	s.SetWaitState(now, NotWaiting, 0)
-	return s.activeTime+s.timeLostByReason[WaitForSlot]+s.timeLostByReason[WaitForReader]+s.timeLostByReason[WaitForBackoff]+s.timeLostByReason[WaitForDiskSpace] < minDiagnosableTime
+	s.SetWaitState(now, NotWaiting, 0) // brings the totals of this copy up to date
+	lost := s.timeLostByReason
+	waited := lost[WaitForSlot] + lost[WaitForReader] + lost[WaitForBackoff] + lost[WaitForDiskSpace]
+	return s.activeTime+waited < minDiagnosableTime
 }
 
 // WithStage checks one more stage for signs of slowness. It returns a copy of the findings that includes the results
@@ -67,10 +73,11 @@ func (s StageMetrics) IsTooBriefToDiagnose(now model.Time) bool {
 func (all Findings) WithStage(s StageMetrics, live LiveStatus) Findings {
 	e := newStageEvidence(s, live)
 	all = slices.Clone(all)
+
 	var foundKinds []string
+	wasFound := func(kind string) bool { return slices.Contains(foundKinds, kind) }
 	for _, detector := range detectors {
-		explained := slices.ContainsFunc(detector.suppressedBy, func(kind string) bool { return slices.Contains(foundKinds, kind) })
-		if explained || !detector.appliesTo(e.stagePlan) {
+		if slices.ContainsFunc(detector.suppressedBy, wasFound) || !detector.appliesTo(e.stagePlan) {
 			continue
 		}
 		if f := detector.detect(e); f.timeLost > 0 {
@@ -84,7 +91,7 @@ func (all Findings) WithStage(s StageMetrics, live LiveStatus) Findings {
 func (all Findings) add(kind string, f finding) Findings {
 	i := slices.IndexFunc(all, func(s findingSummary) bool { return s.kind == kind })
 	if i < 0 {
-		return append(all, findingSummary{kind, f, f.timeLost})
+		return append(all, findingSummary{kind: kind, worstFinding: f, totalTimeLost: f.timeLost})
 	}
 	all[i].totalTimeLost += f.timeLost
 	if f.timeLost > all[i].worstFinding.timeLost {
@@ -98,12 +105,17 @@ func (all Findings) add(kind string, f finding) Findings {
 func (all Findings) TopReasons(elapsed time.Duration) (reasons []*pb.SlowReason) {
 	all = slices.Clone(all)
 	slices.SortStableFunc(all, func(a, b findingSummary) int { return cmp.Compare(b.totalTimeLost, a.totalTimeLost) })
+
+	// A slow link hides those of its symptoms that have cost less than the link itself.
 	if link := slices.IndexFunc(all, func(s findingSummary) bool { return s.kind == slowLinkKind }); link >= 0 {
-		cheaper := slices.DeleteFunc(all[link:], func(s findingSummary) bool { return slices.Contains(kindsHiddenBySlowLink, s.kind) })
-		all = all[:link+len(cheaper)]
+		isSymptom := func(s findingSummary) bool { return slices.Contains(kindsHiddenBySlowLink, s.kind) }
+		kept := slices.DeleteFunc(all[link:], isSymptom)
+		all = all[:link+len(kept)]
 	}
+
+	minCost := max(minReportedCost, scaleDuration(elapsed, minReportedShare))
 	for _, s := range all[:min(len(all), maxReportedReasons)] {
-		if s.totalTimeLost >= max(minReportedCost, scaleDuration(elapsed, minReportedShare)) {
+		if s.totalTimeLost >= minCost {
 			reasons = append(reasons, &pb.SlowReason{
 				Kind:    s.kind,
 				Finding: protocol.Clip(s.worstFinding.text, maxFindingBytes),

@@ -105,7 +105,8 @@ func TestSlowLink_DistinguishesWorkerLinkFromSharedLink(t *testing.T) {
 }
 
 func TestSlowLink_DistinguishesOneHostFromAllHosts(t *testing.T) {
-	// Each word is a batch: its host, the shuffle server for which it has waited longest, and the tenths of its wait for that shuffle server.
+	// Each word is a batch: its host, the shuffle server for which it has waited longest, and the tenths of its wait
+	// for that shuffle server.
 	for batches, want := range map[string]string{
 		"ac9 bc9 ca5":                     "the link of host c.",
 		"ah7 bh7 ch7 dh7 eh7 fh7 gh7 ha2": "the link of host h.",

@@ -15,8 +15,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// detectors lists all reasons why a job can be slow. A cause comes before its symptoms. docs/reference/monitoring.md has
-// the same table.
+// A detector checks a stage's evidence for one sign of slowness. If the sign is present, it returns a finding with an
+// estimate of the time lost, a description and advice. Otherwise it returns the zero finding.
+
+// detectors lists all reasons why a job can be slow. A cause comes before its symptoms. docs/reference/monitoring.md
+// has the same table.
 var detectors = []struct {
 	kind         string
 	appliesTo    func(*workpb.StagePlan) bool
@@ -49,6 +52,7 @@ func isBoundedProcessingStage(s *workpb.StagePlan) bool { return s != nil && isB
 
 // The thresholds at which the signs of slowness are reported.
 const (
+	// The shares of a stage's time that may go to idle slots, to retries, and to waiting for a limit or a link.
 	idleShareThreshold, retryShareThreshold, waitShareThreshold = 0.3, 0.1, 0.5
 
 	// A batch is an outlier if it takes this many times as long as the average batch.
@@ -56,14 +60,15 @@ const (
 	// A batch is skewed if it has this many times the expected number of records. The factor can be small, because
 	// the batches of an exchange have equal sizes unless one key is very frequent.
 	skewRecordRatio = 2
-	// A batch is worth splitting if it runs for longBatchDuration, or has a size of largeFileBytes. A frequent key is worth
-	// splitting if its batch has at least minSkewedRecords records.
+	// A batch is worth splitting if it runs for longBatchDuration, or has a size of largeFileBytes. A frequent key is
+	// worth splitting if its batch has at least minSkewedRecords records.
 	longBatchDuration, largeFileBytes, minSkewedRecords = 10 * time.Second, 1 << 20, 1000
-	// A worker is slow if its speed is below slowWorkerSpeedRatio times the speed of the other workers. The comparison needs
-	// at least minBatchesToCompare batches on each side.
+	// A worker is slow if its speed is below slowWorkerSpeedRatio times the speed of the other workers. The comparison
+	// needs at least minBatchesToCompare batches on each side.
 	slowWorkerSpeedRatio, minBatchesToCompare = 0.5, 3
-	// Startup overhead matters only if a stage has at least minStartsForOverhead batches or files. A batch or a file counts
-	// as short if it takes less than shortWorkDuration, and a file counts as small if it has fewer than smallFileBytes.
+	// Startup overhead matters only if a stage has at least minStartsForOverhead batches or files. A batch or a file
+	// counts as short if it takes less than shortWorkDuration, and a file counts as small if it has fewer than
+	// smallFileBytes.
 	minStartsForOverhead, shortWorkDuration, smallFileBytes = 200, 50 * time.Millisecond, 100_000
 	// watermarkLagThreshold is how far one partition's event time may lag behind the newest partition before the lag is
 	// reported.
@@ -75,16 +80,23 @@ func detectFullDisk(e *stageEvidence) finding {
 	if durationShare(cost, e.activeTime+e.timeLostByReason[WaitForDiskSpace]) <= retryShareThreshold {
 		return finding{}
 	}
-	return finding{cost, fmt.Sprintf("The job waited %v for room: %s.", placement.RoundForDisplay(cost), trimForSentence(e.lastDiskFullError)),
-		"Make room on that disk, or use a larger one."}
+	return finding{
+		timeLost: cost,
+		text:     fmt.Sprintf("The job waited %v for room: %s.", placement.RoundForDisplay(cost), trimForSentence(e.lastDiskFullError)),
+		advice:   "Make room on that disk, or use a larger one.",
+	}
 }
 
 func detectSlotShortage(e *stageEvidence) finding {
-	if durationShare(e.timeLostByReason[WaitForSlot], e.timeLostByReason[WaitForSlot]+e.activeTime) <= idleShareThreshold {
+	waited := e.timeLostByReason[WaitForSlot]
+	if durationShare(waited, waited+e.activeTime) <= idleShareThreshold {
 		return finding{}
 	}
-	return finding{e.timeLostByReason[WaitForSlot], fmt.Sprintf("The job waited %v for a slot.", placement.RoundForDisplay(e.timeLostByReason[WaitForSlot])),
-		"Add workers that can run it. If other jobs hold the slots, raise its --priority."}
+	return finding{
+		timeLost: waited,
+		text:     fmt.Sprintf("The job waited %v for a slot.", placement.RoundForDisplay(waited)),
+		advice:   "Add workers that can run it. If other jobs hold the slots, raise its --priority.",
+	}
 }
 
 func detectRateLimit(e *stageEvidence) finding {
@@ -93,30 +105,41 @@ func detectRateLimit(e *stageEvidence) finding {
 	if waited <= waitShareThreshold {
 		return finding{}
 	}
-	return finding{scaleDuration(e.activeTime, waited), fmt.Sprintf("Calls waited %s of their time for the rate of %s.", formatPercent(waited), jobspec.FormatValue(e.Limits.GetRate())),
-		"Raise --rate if the service allows it; more workers won't help."}
+	rate := jobspec.FormatValue(e.Limits.GetRate())
+	return finding{
+		timeLost: scaleDuration(e.activeTime, waited),
+		text:     fmt.Sprintf("Calls waited %s of their time for the rate of %s.", formatPercent(waited), rate),
+		advice:   "Raise --rate if the service allows it; more workers won't help.",
+	}
 }
 
 func detectRetryOverhead(e *stageEvidence) finding {
 	cost := e.toWallClockTime(e.retryTime) + e.timeLostByReason[WaitForBackoff]
-	part := durationShare(cost, e.activeTime+e.timeLostByReason[WaitForBackoff])
-	if part <= retryShareThreshold {
+	share := durationShare(cost, e.activeTime+e.timeLostByReason[WaitForBackoff])
+	if share <= retryShareThreshold {
 		return finding{}
 	}
-	text := fmt.Sprintf("Failures and retries took %s of the time", formatPercent(part))
-	if e.MostFrequentErrorCount == 0 {
-		return finding{cost, text + ".", "`millrace logs` shows what happened to the attempts and their workers."}
+
+	text := fmt.Sprintf("Failures and retries took %s of the time", formatPercent(share))
+	advice := "`millrace logs` shows what happened to the attempts and their workers."
+	if e.MostFrequentErrorCount != 0 {
+		times := placement.FormatCount(int(e.MostFrequentErrorCount), "time", "times")
+		text += fmt.Sprintf("; the most frequent error (%s): %s", times, trimForSentence(e.MostFrequentError))
+		advice = "Fix the error's cause; if a service is overloaded, lower -j or set --rate."
 	}
-	text += fmt.Sprintf("; the most frequent error (%s): %s", placement.FormatCount(int(e.MostFrequentErrorCount), "time", "times"), trimForSentence(e.MostFrequentError))
-	return finding{cost, text + ".", "Fix the error's cause; if a service is overloaded, lower -j or set --rate."}
+	return finding{timeLost: cost, text: text + ".", advice: advice}
 }
 
 func detectSlowReader(e *stageEvidence) finding {
-	if durationShare(e.timeLostByReason[WaitForReader], e.activeTime) <= idleShareThreshold {
+	waited := e.timeLostByReason[WaitForReader]
+	if durationShare(waited, e.activeTime) <= idleShareThreshold {
 		return finding{}
 	}
-	return finding{e.timeLostByReason[WaitForReader], fmt.Sprintf("The workers waited %v for the result to be read.", placement.RoundForDisplay(e.timeLostByReason[WaitForReader])),
-		"Read the result faster, or let the workers write it with -o FOLDER/."}
+	return finding{
+		timeLost: waited,
+		text:     fmt.Sprintf("The workers waited %v for the result to be read.", placement.RoundForDisplay(waited)),
+		advice:   "Read the result faster, or let the workers write it with -o FOLDER/.",
+	}
 }
 
 func detectConcurrencyLimit(e *stageEvidence) finding {
@@ -124,11 +147,15 @@ func detectConcurrencyLimit(e *stageEvidence) finding {
 	if waited <= waitShareThreshold {
 		return finding{}
 	}
-	return finding{e.timeLostByReason[WaitForConcurrencyLimit] / 2, // the time that doubling the limit would save
-		fmt.Sprintf("The job was at its limit of %d at once for %s of the time, while slots were free.", e.Limits.GetConcurrency(), formatPercent(waited)),
-		"Raise -j."}
+	return finding{
+		timeLost: e.timeLostByReason[WaitForConcurrencyLimit] / 2, // the time that doubling the limit would save
+		text: fmt.Sprintf("The job was at its limit of %d at once for %s of the time, while slots were free.",
+			e.Limits.GetConcurrency(), formatPercent(waited)),
+		advice: "Raise -j.",
+	}
 }
 
+// detectKeySkew finds a batch that has received far more than its share of an exchange's records.
 func detectKeySkew(e *stageEvidence) finding {
 	b := e.longestBatch
 	keyed := slices.IndexFunc(e.stagePlan.Reads, func(r *workpb.StageRead) bool { return r.Mode.IsKeyed() })
@@ -139,44 +166,58 @@ func detectKeySkew(e *stageEvidence) finding {
 	if float64(b.Records) <= skewRecordRatio*perPartition*float64(b.To-b.From) {
 		return finding{}
 	}
+
 	key := "key"
 	// Name the key, unless it is an internal column of the planner, which would mean nothing to the user.
 	if name := e.stagePlan.Reads[keyed].Key; name != "" && !strings.Contains(name, "__") {
 		key += " (" + trimForSentence(name) + ")"
 	}
-	part := float64(b.Records) / float64(b.Records+e.otherBatches.records)
-	return finding{e.timeLostToLongestBatch(), fmt.Sprintf("A frequent %s put %s of the records of stage %s into one batch.", key, formatPercent(part), e.stageLabel()),
-		"Filter that key out (often it is empty or NULL), aggregate earlier, or use a finer key."}
+	share := float64(b.Records) / float64(b.Records+e.otherBatches.records)
+	return finding{
+		timeLost: e.timeLostToLongestBatch(),
+		text:     fmt.Sprintf("A frequent %s put %s of the records of stage %s into one batch.", key, formatPercent(share), e.stageLabel()),
+		advice:   "Filter that key out (often it is empty or NULL), aggregate earlier, or use a finer key.",
+	}
 }
 
+// detectSingleBatchStage finds a long stage that can't be divided, and so leaves most slots idle.
 func detectSingleBatchStage(e *stageEvidence) finding {
 	b := e.longestBatch
-	single := model.HasIndivisibleBatches(e.stagePlan) || e.stagePlan.Input == workpb.StageInput_STAGE_INPUT_COLLECT
-	unused := 1 - float64(b.Slots)/float64(max(e.AvailableSlots, 1))
-	if !single || b.WorkTime < longBatchDuration || unused <= idleShareThreshold {
+	isOneBatch := model.HasIndivisibleBatches(e.stagePlan) || e.stagePlan.Input == workpb.StageInput_STAGE_INPUT_COLLECT
+	idleShare := 1 - float64(b.Slots)/float64(max(e.AvailableSlots, 1))
+	if !isOneBatch || b.WorkTime < longBatchDuration || idleShare <= idleShareThreshold {
 		return finding{}
 	}
-	text := fmt.Sprintf("Stage %s ran for %v as one batch, on %d of %d slots", e.stageLabel(), placement.RoundForDisplay(b.WorkTime), b.Slots, e.AvailableSlots)
+
+	text := fmt.Sprintf("Stage %s ran for %v as one batch, on %d of %d slots",
+		e.stageLabel(), placement.RoundForDisplay(b.WorkTime), b.Slots, e.AvailableSlots)
 	if e.stagePlan.Reason != "" {
 		text += ": " + trimForSentence(strings.TrimPrefix(e.stagePlan.Reason, protocol.OneBatchLabel))
 	}
-	return finding{scaleDuration(b.WorkTime, unused), text + ".", "Filter or aggregate before this stage; more workers won't help."}
+	return finding{
+		timeLost: scaleDuration(b.WorkTime, idleShare),
+		text:     text + ".",
+		advice:   "Filter or aggregate before this stage; more workers won't help.",
+	}
 }
 
+// detectUnsplittableFile finds a large file that one batch must process alone while other slots are idle.
 func detectUnsplittableFile(e *stageEvidence) finding {
 	b := e.longestBatch
 	if !e.readsFiles() || !e.longestBatchIdlesSlots() {
 		return finding{}
 	}
+
 	split := e.Layout.FirstAndLastSplit(b.From, b.To)[0]
-	bytes := e.Layout.EstimateBytes(b.From, b.To)
 	f := e.fragmentForSplit(split)
-	bytes = cmp.Or(f.GetSizeBytes(), bytes)
-	worthSplitting := bytes >= largeFileBytes || b.WorkTime >= longBatchDuration && e.otherBatches.batches == 0
-	isTypicalSize := e.otherBatches.batches >= int64(max(e.AvailableSlots, 1)) && int64(b.To-b.From) < 2*e.otherBatches.positions/e.otherBatches.batches
+	bytes := cmp.Or(f.GetSizeBytes(), e.Layout.EstimateBytes(b.From, b.To))
+	others := e.otherBatches
+	worthSplitting := bytes >= largeFileBytes || b.WorkTime >= longBatchDuration && others.batches == 0
+	isTypicalSize := others.batches >= int64(max(e.AvailableSlots, 1)) && int64(b.To-b.From) < 2*others.positions/others.batches
 	if !worthSplitting || isTypicalSize || !e.Layout.IsUnsplittableFile(b.From, b.To) {
 		return finding{}
 	}
+
 	cause := "can't be split"
 	advice := "Divide it into several files."
 	switch {
@@ -187,45 +228,62 @@ func detectUnsplittableFile(e *stageEvidence) finding {
 		cause = "is processed as a whole"
 		advice = "Divide it into several files, or set --batch 64MB if its records are independent."
 	}
-	return finding{e.timeLostToLongestBatch(), fmt.Sprintf("The file %s (%s) %s, so %s.", e.displayFileName(split), formatBytes(bytes), cause, e.formatIdleSlotShare()), advice}
+	return finding{
+		timeLost: e.timeLostToLongestBatch(),
+		text:     fmt.Sprintf("The file %s (%s) %s, so %s.", e.displayFileName(split), formatBytes(bytes), cause, e.formatIdleSlotShare()),
+		advice:   advice,
+	}
 }
 
+// detectSlowWorker compares the slowest worker with all the others together.
 func detectSlowWorker(e *stageEvidence) finding {
 	// Partitions differ in size, so the workers' speeds can't be compared in such a stage.
 	if !model.HasRecordPositions(e.stagePlan) {
 		return finding{}
 	}
+
 	var name model.WorkerID
 	var all, slowest batchTotals
 	for id, w := range e.totalsByWorker {
 		all = all.plus(w.otherBatches)
-		slower := name == "" || cmp.Or(cmp.Compare(w.otherBatches.positionsPerSecond(), slowest.positionsPerSecond()), cmp.Compare(id, name)) < 0
-		if slower && w.otherBatches.batches >= minBatchesToCompare {
+		// Ties are broken by name, so that the result doesn't depend on the map's order.
+		bySpeed := cmp.Compare(w.otherBatches.positionsPerSecond(), slowest.positionsPerSecond())
+		isSlower := name == "" || cmp.Or(bySpeed, cmp.Compare(id, name)) < 0
+		if isSlower && w.otherBatches.batches >= minBatchesToCompare {
 			name = id
 			slowest = w.otherBatches
 		}
 	}
+
 	rest := all.minus(slowest)
-	if name == "" || rest.batches < minBatchesToCompare || slowest.positionsPerSecond() >= slowWorkerSpeedRatio*rest.positionsPerSecond() {
+	canCompare := name != "" && rest.batches >= minBatchesToCompare
+	if !canCompare || slowest.positionsPerSecond() >= slowWorkerSpeedRatio*rest.positionsPerSecond() {
 		return finding{}
 	}
-	speed := slowest.positionsPerSecond() / rest.positionsPerSecond()
-	cost := e.toWallClockTime(scaleDuration(slowest.elapsed+e.totalsByWorker[name].longestBatch.elapsed, 1-speed))
+
+	relativeSpeed := slowest.positionsPerSecond() / rest.positionsPerSecond()
+	workTime := slowest.elapsed + e.totalsByWorker[name].longestBatch.elapsed
+	cost := e.toWallClockTime(scaleDuration(workTime, 1-relativeSpeed))
 	if e.longestBatch.Worker == name {
 		cost = max(cost, e.timeLostToLongestBatch())
-	} else if cost < e.timeLostToLongestBatch() { // a batch on another worker delays the stage more, so don't blame this worker
-		return finding{}
+	} else if cost < e.timeLostToLongestBatch() {
+		return finding{} // a batch on another worker delays the stage more, so don't blame this worker
 	}
-	return finding{cost, fmt.Sprintf("Worker %s took %.1f times as long as the others for the same work.", name, 1/speed),
-		"Check that machine's load, disk and network, or drain it."}
+	return finding{
+		timeLost: cost,
+		text:     fmt.Sprintf("Worker %s took %.1f times as long as the others for the same work.", name, 1/relativeSpeed),
+		advice:   "Check that machine's load, disk and network, or drain it.",
+	}
 }
 
+// detectStraggler finds a batch that takes much longer than the others.
 func detectStraggler(e *stageEvidence) finding {
 	b := e.longestBatch
 	meanTime := e.otherBatches.meanBatchTime()
 	if e.otherBatches.batches == 0 || b.WorkTime <= max(longBatchDuration, stragglerTimeRatio*meanTime) {
 		return finding{}
 	}
+
 	verb := "ran"
 	location := ""
 	if b.IsRunning {
@@ -240,9 +298,14 @@ func detectStraggler(e *stageEvidence) finding {
 		split := e.Layout.FirstAndLastSplit(b.From, b.To)[0]
 		location = fmt.Sprintf(", in the file %s from offset %d", e.displayFileName(split), split.From)
 	}
-	return finding{max(e.timeLostToLongestBatch(), (b.WorkTime-meanTime)/time.Duration(max(e.AvailableSlots, 1))),
-		fmt.Sprintf("Batch %d %s for %v instead of the usual %v, on worker %s%s.", b.Number, verb, placement.RoundForDisplay(b.WorkTime), placement.RoundForDisplay(meanTime), b.Worker, location),
-		"Look at that input and that worker; --timeout stops work that hangs."}
+
+	excessPerSlot := (b.WorkTime - meanTime) / time.Duration(max(e.AvailableSlots, 1))
+	return finding{
+		timeLost: max(e.timeLostToLongestBatch(), excessPerSlot),
+		text: fmt.Sprintf("Batch %d %s for %v instead of the usual %v, on worker %s%s.",
+			b.Number, verb, placement.RoundForDisplay(b.WorkTime), placement.RoundForDisplay(meanTime), b.Worker, location),
+		advice: "Look at that input and that worker; --timeout stops work that hangs.",
+	}
 }
 
 func detectTooFewBatches(e *stageEvidence) finding {
@@ -250,29 +313,43 @@ func detectTooFewBatches(e *stageEvidence) finding {
 	if !e.hasFixedBatchSize() || !divisible || !e.longestBatchIdlesSlots() {
 		return finding{}
 	}
-	return finding{e.timeLostToLongestBatch(), fmt.Sprintf("Stage %s has too few batches for %d slots, so %s.", e.stageLabel(), e.AvailableSlots, e.formatIdleSlotShare()),
-		"Ask for more or smaller batches, or leave their size to Millrace."}
+	return finding{
+		timeLost: e.timeLostToLongestBatch(),
+		text:     fmt.Sprintf("Stage %s has too few batches for %d slots, so %s.", e.stageLabel(), e.AvailableSlots, e.formatIdleSlotShare()),
+		advice:   "Ask for more or smaller batches, or leave their size to Millrace.",
+	}
 }
 
 func detectSmallBatches(e *stageEvidence) finding {
 	if e.doneTotals.batches < minStartsForOverhead || e.doneTotals.meanBatchTime() >= shortWorkDuration {
 		return finding{}
 	}
-	text := fmt.Sprintf("%d batches took only %v each, so much of the time went into starting them.", e.doneTotals.batches, e.doneTotals.meanBatchTime().Round(100*time.Microsecond))
+
+	var advice string
 	switch {
-	case e.stagePlan.GetByItem(): // give no advice, because the user can't change the size of these batches
+	case e.stagePlan.GetByItem():
+		return finding{} // the user can't change the size of these batches
 	case e.hasFixedBatchSize():
-		return finding{e.activeTime / 2, text, "Ask for larger batches, or leave their size to Millrace."}
+		advice = "Ask for larger batches, or leave their size to Millrace."
 	case e.stagePlan.Cut.GetMaxFiles() > 0 && e.readsFiles():
-		return finding{e.activeTime / 2, text, "Put more files into each batch, as with --batch 100files, or join them."}
+		advice = "Put more files into each batch, as with --batch 100files, or join them."
+	default:
+		return finding{}
 	}
-	return finding{}
+
+	meanTime := e.doneTotals.meanBatchTime().Round(100 * time.Microsecond)
+	return finding{
+		timeLost: e.activeTime / 2,
+		text:     fmt.Sprintf("%d batches took only %v each, so much of the time went into starting them.", e.doneTotals.batches, meanTime),
+		advice:   advice,
+	}
 }
 
 func detectSmallFiles(e *stageEvidence) finding {
 	if !e.readsFiles() || e.stagePlan.Calls != nil || e.doneTotals.batches == 0 {
 		return finding{}
 	}
+
 	width := e.Layout.PositionCount()
 	files := int64(e.Layout.CountFragmentsEndingIn(0, width))
 	meanBytes := e.Layout.EstimateBytes(0, width) / files
@@ -280,15 +357,21 @@ func detectSmallFiles(e *stageEvidence) finding {
 	if files < minStartsForOverhead || meanBytes >= smallFileBytes || secondsEach >= shortWorkDuration.Seconds() {
 		return finding{}
 	}
-	return finding{e.activeTime / 2, fmt.Sprintf("%d files have only %s each, so much of the time went into opening them.", files, formatBytes(meanBytes)),
-		"Join them into files of 10 MB or more."}
+	return finding{
+		timeLost: e.activeTime / 2,
+		text:     fmt.Sprintf("%d files have only %s each, so much of the time went into opening them.", files, formatBytes(meanBytes)),
+		advice:   "Join them into files of 10 MB or more.",
+	}
 }
 
 func detectStreamLag(e *stageEvidence) finding {
 	lag := e.StreamStatus.GetLag().AsDuration()
 	target := e.StreamStatus.GetTarget().AsDuration()
-	return finding{lag - target, fmt.Sprintf("The results are %v behind the input, and the target is %v.", placement.RoundForDisplay(lag), target),
-		streamLagAdvice(e.StreamStatus)}
+	return finding{
+		timeLost: lag - target, // the finding is ignored unless this is positive
+		text:     fmt.Sprintf("The results are %v behind the input, and the target is %v.", placement.RoundForDisplay(lag), target),
+		advice:   streamLagAdvice(e.StreamStatus),
+	}
 }
 
 // streamLagAdvice says which part of a stream is the bottleneck, and what the user can do about it.
@@ -296,7 +379,8 @@ func streamLagAdvice(s *pb.StreamStatus) string {
 	switch s.GetLimit() {
 	case pb.StreamLimit_STREAM_LIMIT_STEPS:
 		if s.WantedSlots > s.Executors {
-			return fmt.Sprintf("The steps are the limit, with %d of the %d slots that they want. Add workers, or raise -j or --priority.", s.Executors, s.WantedSlots)
+			return fmt.Sprintf("The steps are the limit, with %d of the %d slots that they want. Add workers, or raise -j or --priority.",
+				s.Executors, s.WantedSlots)
 		}
 		return "The steps are the limit. Check -j and --rate, the workers' CPU, and the services that the steps call."
 	case pb.StreamLimit_STREAM_LIMIT_DRIVER:
@@ -304,9 +388,11 @@ func streamLagAdvice(s *pb.StreamStatus) string {
 	case pb.StreamLimit_STREAM_LIMIT_SINK:
 		return "The sink is the limit. Make it faster, or write fewer results."
 	}
-	return "If that doesn't shrink, check that the source and the sink can be reached, how old the records are when they arrive, and how long one takes."
+	return "If that doesn't shrink, check that the source and the sink can be reached, " +
+		"how old the records are when they arrive, and how long one takes."
 }
 
+// detectLaggingWatermark finds an input partition whose old event times keep a stream's windows from closing.
 func detectLaggingWatermark(e *stageEvidence) finding {
 	var held, newest time.Time
 	for _, p := range e.StreamStatus.GetPartitions() {
@@ -318,10 +404,15 @@ func detectLaggingWatermark(e *stageEvidence) finding {
 			held = at
 		}
 	}
+
 	gap := newest.Sub(held)
 	if held.IsZero() || gap < watermarkLagThreshold {
 		return finding{}
 	}
-	return finding{gap, fmt.Sprintf("Windows wait for %s, whose records are %v behind the newest.", trimForSentence(e.StreamStatus.HeldBackBy), placement.RoundForDisplay(gap)),
-		"Check its writer and that machine's clock; --idle limits the wait for a silent input."}
+	return finding{
+		timeLost: gap,
+		text: fmt.Sprintf("Windows wait for %s, whose records are %v behind the newest.",
+			trimForSentence(e.StreamStatus.HeldBackBy), placement.RoundForDisplay(gap)),
+		advice: "Check its writer and that machine's clock; --idle limits the wait for a silent input.",
+	}
 }

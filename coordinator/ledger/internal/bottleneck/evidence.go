@@ -23,11 +23,12 @@ type stageEvidence struct {
 }
 
 func newStageEvidence(s StageMetrics, live LiveStatus) *stageEvidence {
-	s.SetWaitState(live.Now, NotWaiting, 0)
+	s.SetWaitState(live.Now, NotWaiting, 0) // brings the totals of this copy up to date
 	e := &stageEvidence{StageMetrics: s, LiveStatus: live, otherBatches: s.doneTotals}
 	if s.StageNumber > 0 {
 		e.stagePlan = s.Plan.Stages[s.StageNumber-1]
 	}
+
 	if live.OldestRunningBatch.WorkTime >= s.longestBatch.WorkTime {
 		e.longestBatch = live.OldestRunningBatch
 	} else {
@@ -36,8 +37,8 @@ func newStageEvidence(s StageMetrics, live LiveStatus) *stageEvidence {
 	return e
 }
 
-// toWallClockTime estimates how much wall-clock time corresponds to a part of the attempts' total time. For example, half
-// of the attempts' time gives half of the stage's wall-clock time.
+// toWallClockTime estimates how much wall-clock time corresponds to a part of the attempts' total time. For example,
+// half of the attempts' time gives half of the stage's wall-clock time.
 func (e *stageEvidence) toWallClockTime(part time.Duration) time.Duration {
 	return scaleDuration(e.activeTime, durationShare(part, e.attemptTime+e.OldestRunningBatch.WorkTime))
 }
@@ -61,7 +62,8 @@ func (e *stageEvidence) readsFiles() bool {
 	if e.Layout == nil || e.Layout.PositionCount() == 0 || e.Plan.Format == pb.Format_FORMAT_FILES {
 		return false
 	}
-	return e.Plan.FileList != nil || len(e.Plan.Fragments) > 0 && e.Plan.Fragments[0].Path != ""
+	hasNamedFiles := len(e.Plan.Fragments) > 0 && e.Plan.Fragments[0].Path != ""
+	return e.Plan.FileList != nil || hasNamedFiles
 }
 
 // hasFixedBatchSize reports whether the user has set the size of the stage's batches.
@@ -88,8 +90,8 @@ func (e *stageEvidence) stageLabel() string {
 	return trimForSentence(model.StageLabel(e.Plan, e.StageNumber))
 }
 
-// trimForSentence prepares external text, such as an error or a record, for use in a sentence. It doesn't shorten errors and
-// records: secrets in them are masked later, and masking would miss a secret that was cut in half.
+// trimForSentence prepares external text, such as an error or a record, for use in a sentence. It doesn't shorten
+// errors and records: secrets in them are masked later, and masking would miss a secret that was cut in half.
 func trimForSentence(text string) string {
 	return protocol.Clip(strings.TrimRight(text, ".\n"), protocol.MaxProgressBytes)
 }
@@ -100,7 +102,7 @@ func formatBytes(bytes int64) string {
 	n := float64(bytes) / 1000
 	units := []string{"kB", "MB", "GB", "TB"}
 	for n >= 1000 && len(units) > 1 {
-		n = n / 1000
+		n /= 1000
 		units = units[1:]
 	}
 	return fmt.Sprintf("%.1f %s", n, units[0])

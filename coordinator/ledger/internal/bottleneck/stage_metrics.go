@@ -26,6 +26,9 @@ const (
 )
 
 // StageMetrics measures one stage of a job. Each measurement takes constant time.
+//
+// It keeps two kinds of time. SetWaitState attributes the stage's wall-clock time to the reasons for which it waited.
+// The Record methods sum the time of attempts, which grows faster than the clock if batches run in parallel.
 type StageMetrics struct {
 	Plan           *workpb.Plan
 	StageNumber    int              // the stage's number in Plan, from 1; 0 unless it processes records
@@ -35,23 +38,23 @@ type StageMetrics struct {
 
 	waitReason       WaitReason
 	runningBatches   int
-	stateChangedAt   model.Time                    // when the fields wait and running last changed
-	timeLostByReason [numWaitReasons]time.Duration // the time lost for each kind of Wait
-	activeTime       time.Duration                 // how long at least one batch was running
+	stateChangedAt   model.Time // when waitReason and runningBatches last changed
+	timeLostByReason [numWaitReasons]time.Duration
+	activeTime       time.Duration // how long at least one batch was running
 
 	doneTotals     batchTotals
 	totalsByWorker map[model.WorkerID]*workerTotals
 	longestBatch   BatchSample
 
-	// attemptTime is the total time of all attempts. It includes rateLimitWait, the time spent waiting for a rate limit, and
-	// retrying, the time spent on failures and retries.
-	attemptTime, rateLimitWait, retryTime time.Duration
-	linkWaits                             LinkWaitTimes // the part of busy that was spent waiting for network links
+	attemptTime   time.Duration // the total time of all attempts
+	rateLimitWait time.Duration // the part of attemptTime spent waiting for a rate limit
+	retryTime     time.Duration // the part of attemptTime spent on failures and retries
+	linkWaits     LinkWaitTimes // the part of attemptTime spent waiting for network links
 
-	shuffleFetchWait time.Duration            // how long successful batches have waited for the outputs of other workers
-	fetchWaitByHost  map[string]time.Duration // the part of fetching in which each host was the reader or the shuffle server
+	shuffleFetchWait time.Duration            // how long successful batches have waited for other workers' outputs
+	fetchWaitByHost  map[string]time.Duration // the part of it in which each host was the reader or the shuffle server
 
-	diskFullTime      time.Duration // the part of busy spent in attempts that hit a full disk
+	diskFullTime      time.Duration // the part of attemptTime spent in attempts that hit a full disk
 	lastDiskFullError string        // the error of the last attempt that hit a full disk
 }
 
@@ -78,19 +81,23 @@ type batchTotals struct {
 }
 
 func (b BatchSample) workTotals() batchTotals {
-	return batchTotals{1, int64(b.To - b.From), b.Records, b.WorkTime}
+	return batchTotals{batches: 1, positions: int64(b.To - b.From), records: b.Records, elapsed: b.WorkTime}
 }
 
 func (b BatchSample) linkWaitTotals() batchTotals {
-	return batchTotals{1, int64(b.To - b.From), b.Records, b.LinkWait}
+	return batchTotals{batches: 1, positions: int64(b.To - b.From), records: b.Records, elapsed: b.LinkWait}
 }
 
 func (t batchTotals) plus(u batchTotals) batchTotals {
-	return batchTotals{t.batches + u.batches, t.positions + u.positions, t.records + u.records, t.elapsed + u.elapsed}
+	t.batches += u.batches
+	t.positions += u.positions
+	t.records += u.records
+	t.elapsed += u.elapsed
+	return t
 }
 
 func (t batchTotals) minus(u batchTotals) batchTotals {
-	return t.plus(batchTotals{-u.batches, -u.positions, -u.records, -u.elapsed})
+	return t.plus(batchTotals{batches: -u.batches, positions: -u.positions, records: -u.records, elapsed: -u.elapsed})
 }
 
 // positionsPerSecond returns how many positions one slot processes per second.
@@ -116,18 +123,21 @@ func (s *StageMetrics) SetWaitState(now model.Time, wait WaitReason, running int
 	if s.runningBatches > 0 {
 		s.activeTime += elapsed
 	}
+
 	// During these waits, other batches may keep running. Count only the share of the slots that were idle.
 	if s.waitReason == WaitForLastBatches || s.waitReason == WaitForBackoff || s.waitReason == WaitForDiskSpace {
-		elapsed = scaleDuration(elapsed, 1-float64(s.runningBatches)/float64(max(s.AvailableSlots, s.runningBatches, 1)))
+		busyShare := float64(s.runningBatches) / float64(max(s.AvailableSlots, s.runningBatches, 1))
+		elapsed = scaleDuration(elapsed, 1-busyShare)
 	}
 	s.timeLostByReason[s.waitReason] += elapsed
+
 	s.stateChangedAt = now
 	s.waitReason = wait
 	s.runningBatches = running
 }
 
-// RecordOutcomeTimes adds the times from an attempt's outcome. It is for attempts that did not fail as a whole, although
-// some of their calls may have failed.
+// RecordOutcomeTimes adds the times from an attempt's outcome. It is for attempts that did not fail as a whole,
+// although some of their calls may have failed.
 func (s *StageMetrics) RecordOutcomeTimes(o *workpb.Outcome) {
 	s.attemptTime += o.Elapsed.AsDuration()
 	s.rateLimitWait += o.RateWait.AsDuration()
@@ -135,8 +145,8 @@ func (s *StageMetrics) RecordOutcomeTimes(o *workpb.Outcome) {
 	s.retryTime += o.RetryTime.AsDuration()
 }
 
-// RecordShuffleFetch adds the time that a successful batch has waited for the outputs of other workers. The arguments are
-// the hosts of the batch, and of the shuffle server that it has waited for longest.
+// RecordShuffleFetch adds the time that a successful batch has waited for the outputs of other workers. The arguments
+// are the hosts of the batch, and of the shuffle server that it has waited for longest.
 func (s *StageMetrics) RecordShuffleFetch(reader, shuffleServer string, wait *workpb.LinkWait) {
 	if s.fetchWaitByHost == nil {
 		s.fetchWaitByHost = map[string]time.Duration{}
@@ -163,28 +173,33 @@ func (s *StageMetrics) RecordDiskFull(took time.Duration, reason string) {
 
 // RecordFinishedBatch adds a successful batch.
 func (s *StageMetrics) RecordFinishedBatch(b BatchSample) {
-	t := b.workTotals()
-	s.doneTotals = s.doneTotals.plus(t)
+	batch := b.workTotals()
+	s.doneTotals = s.doneTotals.plus(batch)
 	if b.WorkTime > s.longestBatch.WorkTime {
 		s.longestBatch = b
 	}
-	w := s.totalsByWorker[b.Worker]
-	if w == nil {
+
+	worker := s.totalsByWorker[b.Worker]
+	if worker == nil {
 		if s.totalsByWorker == nil {
 			s.totalsByWorker = map[model.WorkerID]*workerTotals{}
 		}
-		w = &workerTotals{}
-		s.totalsByWorker[b.Worker] = w
+		worker = &workerTotals{}
+		s.totalsByWorker[b.Worker] = worker
 	}
-	w.linkWaits = w.linkWaits.plus(b.linkWaitTotals())
-	if t.elapsed > w.longestBatch.elapsed {
-		t, w.longestBatch = w.longestBatch, t
+
+	worker.linkWaits = worker.linkWaits.plus(b.linkWaitTotals())
+	if batch.elapsed > worker.longestBatch.elapsed {
+		worker.otherBatches = worker.otherBatches.plus(worker.longestBatch)
+		worker.longestBatch = batch
+	} else {
+		worker.otherBatches = worker.otherBatches.plus(batch)
 	}
-	w.otherBatches = w.otherBatches.plus(t)
 }
 
 func scaleDuration(d time.Duration, by float64) time.Duration { return time.Duration(float64(d) * by) }
 
+// durationShare returns part/whole, capped at 1.
 func durationShare(part, whole time.Duration) float64 {
 	return min(float64(part)/float64(max(whole, 1)), 1)
 }

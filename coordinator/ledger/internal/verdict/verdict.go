@@ -1,6 +1,10 @@
 // Package verdict decides what happens to a batch that has failed: whether it is retried, bisected or dead-lettered, or
-// fails its job. The ledger describes the batch in a [Case] and carries out the resulting [Verdict]. Where a retry
-// runs is decided by package blame.
+// fails its job. The ledger describes the batch in a [FailedBatch] and carries out the resulting [Verdict]. Where a
+// retry runs is decided by package blame.
+//
+// Most failures enter at [FailedBatch.DecideAfterFailure]. A batch is normally retried, or bisected to isolate a bad
+// record. Once it can't be divided and has no attempts left, its data is blamed only if other batches succeed, because
+// an outage would make them fail too. Bad data is dead-lettered if the job allows that, and otherwise fails the job.
 //
 // TestVerdict_InvariantsHoldForRandomBatches checks these invariants:
 //
@@ -14,8 +18,8 @@ import "github.com/millrace/millrace/coordinator/ledger/model"
 
 // FailedBatch describes a failed batch, its stage and its job.
 type FailedBatch struct {
-	// LastErrorClass is the class of the error that the batch reports. It is an earlier attempt's error if the latest attempt
-	// found a full disk or only searched for a bad record.
+	// LastErrorClass is the class of the error that the batch reports. It is an earlier attempt's error if the latest
+	// attempt found a full disk or only searched for a bad record.
 	LastErrorClass      model.OutcomeClass
 	IsInvocationFailure bool // that error is the failure of a program's invocation
 	IsSharedDiskFull    bool // the batch found the store's or the output's disk full
@@ -30,7 +34,8 @@ type FailedBatch struct {
 	LostTooOften         bool // it has reached the limit on lost workers
 	OtherBatchSucceeded  bool // another batch has succeeded since its first failure
 
-	// HasLargerWorker means that the batch has run out of a whole worker's memory, and a clearly larger worker could run it.
+	// HasLargerWorker means that the batch has run out of a whole worker's memory, and a clearly larger worker could
+	// run it.
 	HasLargerWorker bool
 
 	// The batch's contents.
@@ -93,19 +98,25 @@ const (
 	CauseNoCallSucceeded                               // the function fails for every record
 )
 
-// Verdict is the decision about a Case.
+// Verdict is the decision about a FailedBatch.
 type Verdict struct {
 	Action Action
 	Cause  JobFailureCause // set only for FailJob
 	// MayRunAgain means that the batch may run again, so the ledger must check that some worker can still run it.
 	MayRunAgain bool
-	// IsFinalItemFailure means that an item has failed for the last time, and IsFinalInvocationFailure that it is a program's item.
+	// IsFinalItemFailure means that an item has failed for the last time, and IsFinalInvocationFailure that it is a
+	// program's item.
 	IsFinalItemFailure, IsFinalInvocationFailure bool
 }
 
 // DecideAfterFailure decides about a batch whose attempt has just failed with the given class.
 func (b FailedBatch) DecideAfterFailure(class model.OutcomeClass) Verdict {
-	switch policy := PolicyByClass[class]; {
+	policy := PolicyByClass[class]
+	canBisect := policy.MayBisect && !b.IsInvocationFailure && b.CanBisect
+	// If the user chose the batch's bounds or can see them, the batch uses up its attempts before it is bisected.
+	isBisectDue := b.HasInternalBounds || b.IsPartOfFailedBatch || b.AttemptsExhausted
+
+	switch {
 	case policy.FailsJob:
 		return b.failJobOrPark(CausePermanentError)
 	case b.ProcessesInput && b.InputChanged:
@@ -125,8 +136,7 @@ func (b FailedBatch) DecideAfterFailure(class model.OutcomeClass) Verdict {
 		return b.decideAfterWorkerLoss()
 	case class == model.ClassKilledMemory && b.HasSeveralPartitions:
 		return Verdict{Action: SplitInHalf}
-	// If the user chose the batch's bounds or can see them, the batch uses up its attempts first.
-	case policy.MayBisect && !b.IsInvocationFailure && b.CanBisect && (b.HasInternalBounds || b.IsPartOfFailedBatch || b.AttemptsExhausted):
+	case canBisect && isBisectDue:
 		return Verdict{Action: Bisect}
 	default:
 		return b.decideRetry(policy.UsesAttempt)
@@ -134,8 +144,12 @@ func (b FailedBatch) DecideAfterFailure(class model.OutcomeClass) Verdict {
 }
 
 // DecideAfterFailedBisect decides about a failed batch that a worker could not split.
-func (b FailedBatch) DecideAfterFailedBisect() Verdict { return b.decideRetry(true) }
+func (b FailedBatch) DecideAfterFailedBisect() Verdict {
+	const usesAttempt = true
+	return b.decideRetry(usesAttempt)
+}
 
+// decideRetry decides how to retry a batch as a whole. usesAttempt specifies whether the failure counts as an attempt.
 func (b FailedBatch) decideRetry(usesAttempt bool) (v Verdict) {
 	switch {
 	case b.LastErrorClass == model.ClassKilledMemory && !b.HasAllSlots:
@@ -152,14 +166,18 @@ func (b FailedBatch) decideRetry(usesAttempt bool) (v Verdict) {
 	return v
 }
 
-// decideAfterWorkerLoss decides about a batch that was lost with its worker. That costs no attempt, but the batch may be the cause.
+// decideAfterWorkerLoss decides about a batch that was lost with its worker. That costs no attempt, but the batch may
+// be the cause.
 func (b FailedBatch) decideAfterWorkerLoss() Verdict {
+	const usesAttempt = false
+	hasSeveralCalls := b.CallsPerRecord && !b.IsSingleItem
+
 	switch {
-	// Look for the call at once. The parts inherit the losses, so the search costs few more workers.
-	case b.CallsPerRecord && !b.IsSingleItem && b.CanBisect && b.IsIsolated:
+	// Search at once for the call that kills workers. The parts inherit the losses, so that costs few more workers.
+	case hasSeveralCalls && b.CanBisect && b.IsIsolated:
 		return Verdict{Action: Bisect}
 	case !b.LostTooOften || b.IsMovingFiles:
-		return b.decideRetry(false)
+		return b.decideRetry(usesAttempt)
 	case b.IsSingleItem:
 		return Verdict{Action: FailItem}
 	case b.ProcessesInput && !b.IsStream:
@@ -168,8 +186,8 @@ func (b FailedBatch) decideAfterWorkerLoss() Verdict {
 	return b.failJobOrPark(CauseTooManyWorkersLost)
 }
 
-// DecideAfterLastStart decides about a batch that is used up. If its only attempt was interrupted, the job fails only after
-// its other batches have finished. Failing at once would interrupt those batches too.
+// DecideAfterLastStart decides about a batch that may not start again. If its only attempt was interrupted, the job
+// fails only after its other batches have finished. Failing at once would interrupt those batches too.
 func (b FailedBatch) DecideAfterLastStart() Verdict {
 	switch interrupted := b.LastErrorClass == model.ClassExpired; {
 	case b.CallRetriesExhausted:
@@ -205,8 +223,8 @@ func (b FailedBatch) DecideAfterLastCall() (v Verdict) {
 	return v
 }
 
-// decideWithoutAttemptsLeft decides about a batch that can't be divided and has no attempts left. If other batches have succeeded since
-// this batch first failed, its data must be bad. Otherwise the cause may be an outage.
+// decideWithoutAttemptsLeft decides about a batch that can't be divided and has no attempts left. If other batches have
+// succeeded since this batch first failed, its data must be bad. Otherwise the cause may be an outage.
 func (b FailedBatch) decideWithoutAttemptsLeft() Verdict {
 	switch {
 	case !b.CanDeadLetter:
@@ -230,6 +248,7 @@ func (b FailedBatch) DecideForBadData() Verdict {
 	return b.failJobOrPark(CauseAttemptsExhausted)
 }
 
+// failJobOrPark fails the job, unless it may reach its LIMIT without the batch.
 func (b FailedBatch) failJobOrPark(cause JobFailureCause) Verdict {
 	if b.MayBeBeyondLimit {
 		return Verdict{Action: ParkUntilNeeded}

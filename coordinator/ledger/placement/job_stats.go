@@ -1,0 +1,150 @@
+package placement
+
+import (
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/internal/contract/note"
+)
+
+// JobStats is a job's progress in numbers.
+type JobStats struct {
+	// FinishedBatches counts the finished batches of all stages, without planning, merges and commits.
+	// ActiveLeases counts the leases that are running or queued.
+	FinishedBatches, ActiveLeases int64
+	// WorkDone and WorkTotal are the job's progress, as in state.Job.Progress.
+	WorkDone, WorkTotal model.Position
+	// Counters sums the counters of the accepted attempts. The input counts come from the scanning stages, the
+	// output counts from the last stage, and the custom counters from all stages.
+	Counters *pb.Counters
+	// FinishedMerges counts the finished merges. DiscardedAttempts counts the finished attempts that this leader has
+	// discarded.
+	FinishedMerges, DiscardedAttempts int64
+	// SlotTime is the job's slot time.
+	SlotTime model.SlotTime
+	// MeanBatchRecords and MeanBatchTime are the mean record count and the mean duration of a batch in the scanning
+	// stages.
+	MeanBatchRecords float64
+	MeanBatchTime    model.Duration
+	// Elapsed is the time from the job's submission to its end, or to now. It excludes any time in which the job
+	// had ended and was waiting for a retry.
+	Elapsed model.Duration
+	// PausedTime is the part of Elapsed in which the job was paused.
+	PausedTime model.Duration
+	// TimeLeft is the estimated time until the job ends, or negative if that is unknown. The estimate uses the
+	// job's speed so far, and ignores pauses.
+	TimeLeft model.Duration
+	// StreamStatusText is the status text that a stream's worker has reported.
+	StreamStatusText string
+	// StreamStatus is the latest report of a stream, or nil.
+	StreamStatus *pb.StreamStatus
+	// Items is the job's progress in units that users know: files, invocations or records.
+	Items ItemProgress
+	// RetryingError is the error of a batch that is being retried, if any.
+	RetryingError string
+}
+
+// unknownTimeLeft is the value of JobStats.TimeLeft if there is no estimate.
+const unknownTimeLeft model.Duration = -1
+
+// ComputeJobStats counts what a job has done until now, according to its durable state.
+func ComputeJobStats(j *state.Job, now model.Time) JobStats {
+	if j.Phase.HasEnded() {
+		now = j.EndedAt
+	}
+	s := JobStats{
+		Counters:   &pb.Counters{},
+		SlotTime:   j.SlotTime,
+		Elapsed:    now.Sub(j.SubmittedAt) - j.TimeAwaitingRetry,
+		PausedTime: j.PauseClock.TotalUntil(now),
+		TimeLeft:   unknownTimeLeft,
+	}
+	if j.Plan == nil {
+		return s
+	}
+
+	stages := j.Stages[1:] // stage 0 plans the job
+	for i, stage := range stages {
+		totals := stage.AllRoundTotals()
+		if !j.Plan.Stages[i].Commits {
+			s.FinishedBatches += totals.BatchCount
+		}
+		s.FinishedMerges += totals.MergeCount
+		s.Counters.RecordsSkipped += totals.Counters.GetRecordsSkipped()
+		s.Counters.RecordsRepeated += totals.Counters.GetRecordsRepeated()
+		model.AddCustomCounters(s.Counters, totals.Counters.GetCustom())
+		s.Counters.Notes = note.Gather(s.Counters.Notes, note.ForClients(totals.Counters.GetNotes())...)
+	}
+
+	// Intermediate data is not counted: the output is that of the last stage, and the input that of the scans.
+	last := outputStage(j, stages)
+	s.Counters.RecordsOut = last.Counters.GetRecordsOut()
+	s.Counters.BytesOut = last.Counters.GetBytesOut()
+	s.Counters.FilesOut = last.Counters.GetFilesOut()
+	for _, stage := range j.ScanStages() {
+		totals := stage.AllRoundTotals()
+		s.Counters.RecordsIn += totals.Counters.GetRecordsIn()
+		s.Counters.BytesIn += totals.Counters.GetBytesIn()
+		s.MeanBatchTime += totals.TotalBatchTime
+	}
+
+	if !j.Plan.Stages[0].Cut.GetSerial() { // a stream has no total, so it has no progress or remaining time
+		s.WorkDone, s.WorkTotal = j.Progress()
+		s.TimeLeft = estimateTimeLeft(j, &s)
+	}
+	if n := j.ScanBatchCount(); n > 0 {
+		s.MeanBatchRecords = float64(s.Counters.RecordsIn) / float64(n)
+		s.MeanBatchTime /= model.Duration(n)
+	}
+	return s
+}
+
+// AddRunningProgress adds the work of running batches to the job's progress. The argument positions is how many
+// positions of the stage these batches have processed.
+func (s *JobStats) AddRunningProgress(j *state.Job, stage int, positions float64) {
+	if positions <= 0 {
+		return
+	}
+
+	// The job's progress is measured in units of ProgressWeight, so convert the positions.
+	if durable := j.Stages[stage]; stage > 1 || s.WorkTotal != durable.PositionCount {
+		positions *= float64(durable.ProgressWeight) / j.ExpectedPositionCount(stage)
+	}
+	s.WorkDone = min(s.WorkDone+model.Position(positions), s.WorkTotal)
+	s.TimeLeft = estimateTimeLeft(j, s)
+}
+
+// outputStage returns the stage that writes the job's output, which is the last stage before any commit stages.
+func outputStage(j *state.Job, stages []*state.Stage) *state.Stage {
+	n := len(stages) - 1
+	for n > 0 && j.Plan.Stages[n].Commits {
+		n--
+	}
+	return stages[n]
+}
+
+// estimateTimeLeft estimates the job's remaining time from its speed so far.
+func estimateTimeLeft(j *state.Job, s *JobStats) model.Duration {
+	switch {
+	case j.Phase.HasEnded():
+		return 0
+	case s.WorkDone == 0:
+		return unknownTimeLeft
+	}
+
+	workLeft := float64(s.WorkTotal-s.WorkDone) / float64(s.WorkDone) // as a multiple of the work done
+	// A stage with a LIMIT ends as soon as it has produced enough records.
+	if n, stage := j.FirstIncompleteStage(); n > 0 && stage != nil {
+		limit, produced := j.StagePlan(n).PrefixLimit, stage.DonePrefixRecords
+		if limit != nil && produced > 0 && produced < *limit {
+			workLeft = min(workLeft, float64(*limit-produced)/float64(produced))
+		}
+	}
+	return s.EstimateTimeForWork(workLeft)
+}
+
+// EstimateTimeForWork estimates how long further work will take. The argument is the amount of that work, as a multiple
+// of the work done so far.
+func (s *JobStats) EstimateTimeForWork(multiple float64) model.Duration {
+	return model.Duration(float64(max(s.Elapsed-s.PausedTime, 0)) * multiple)
+}

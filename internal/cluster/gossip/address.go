@@ -10,54 +10,6 @@ import (
 	"time"
 )
 
-// resolveTimeout limits one DNS lookup.
-const resolveTimeout = 3 * time.Second
-
-// Resolver looks up the IP addresses of a host.
-type Resolver func(ctx context.Context, host string) ([]netip.Addr, error)
-
-// Resolve looks up a host within resolveTimeout. A nil Resolver uses the system's resolver. An IP address resolves
-// to itself.
-func (r Resolver) Resolve(ctx context.Context, host string) ([]netip.Addr, error) {
-	if a, err := netip.ParseAddr(host); err == nil {
-		return []netip.Addr{a.Unmap()}, nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
-	defer cancel()
-	if r == nil {
-		r = func(ctx context.Context, host string) ([]netip.Addr, error) {
-			return net.DefaultResolver.LookupNetIP(ctx, "ip", host)
-		}
-	}
-	found, err := r(ctx, host)
-	for i := range found {
-		found[i] = found[i].Unmap()
-	}
-	return found, err
-}
-
-// splitAddress parses "host:port".
-func splitAddress(address string) (host string, port uint16, err error) {
-	host, text, err := net.SplitHostPort(address)
-	if err != nil {
-		return "", 0, fmt.Errorf("%q is not HOST:PORT (an IPv6 address goes in brackets)", address)
-	}
-	n, err := strconv.ParseUint(text, 10, 16)
-	if err != nil {
-		return "", 0, fmt.Errorf("%q is not HOST:PORT: the port is a number up to 65535", address)
-	}
-	return host, uint16(n), nil
-}
-
-// splitAdvertiseAddress parses "host:port" or "host". Without a port it returns port 0, which stands for the listening
-// port.
-func splitAdvertiseAddress(advertise string) (host string, port uint16, err error) {
-	if HostFromAddress(advertise) == advertise {
-		return advertise, 0, nil
-	}
-	return splitAddress(advertise)
-}
-
 // AdvertisedHost returns the host at which other machines can reach a server that listens on the "host:port"
 // address bind. It returns the first of these that exists:
 //
@@ -123,14 +75,6 @@ func AdvertisedAddresses(ctx context.Context, advertise, bind string) ([]string,
 	return hosts, nil
 }
 
-// HostFromAddress returns the host of "host:port" or "host".
-func HostFromAddress(address string) string {
-	if host, _, err := net.SplitHostPort(address); err == nil {
-		return host
-	}
-	return address
-}
-
 func advertisedHosts(ctx context.Context, advertise, bind string, localAddresses []netip.Addr) ([]string, error) {
 	host, err := Resolver(nil).advertisedHost(ctx, advertise, bind, nil, localAddresses)
 	if err != nil {
@@ -146,6 +90,36 @@ func advertisedHosts(ctx context.Context, advertise, bind string, localAddresses
 		return []string{host, other.String()}, nil
 	}
 	return []string{host}, nil
+}
+
+// splitAddress parses "host:port".
+func splitAddress(address string) (host string, port uint16, err error) {
+	host, text, err := net.SplitHostPort(address)
+	if err != nil {
+		return "", 0, fmt.Errorf("%q is not HOST:PORT (an IPv6 address goes in brackets)", address)
+	}
+	n, err := strconv.ParseUint(text, 10, 16)
+	if err != nil {
+		return "", 0, fmt.Errorf("%q is not HOST:PORT: the port is a number up to 65535", address)
+	}
+	return host, uint16(n), nil
+}
+
+// splitAdvertiseAddress parses "host:port" or "host". Without a port it returns port 0, which stands for the listening
+// port.
+func splitAdvertiseAddress(advertise string) (host string, port uint16, err error) {
+	if HostFromAddress(advertise) == advertise {
+		return advertise, 0, nil
+	}
+	return splitAddress(advertise)
+}
+
+// HostFromAddress returns the host of "host:port" or "host".
+func HostFromAddress(address string) string {
+	if host, _, err := net.SplitHostPort(address); err == nil {
+		return host
+	}
+	return address
 }
 
 // isWildcard reports whether listening on host means listening on all addresses.
@@ -210,6 +184,32 @@ func reachabilityRank(a netip.Addr) int {
 		n++
 	}
 	return n
+}
+
+// resolveTimeout limits one DNS lookup.
+const resolveTimeout = 3 * time.Second
+
+// Resolver looks up the IP addresses of a host.
+type Resolver func(ctx context.Context, host string) ([]netip.Addr, error)
+
+// Resolve looks up a host within resolveTimeout. A nil Resolver uses the system's resolver. An IP address resolves
+// to itself.
+func (r Resolver) Resolve(ctx context.Context, host string) ([]netip.Addr, error) {
+	if a, err := netip.ParseAddr(host); err == nil {
+		return []netip.Addr{a.Unmap()}, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
+	defer cancel()
+	if r == nil {
+		r = func(ctx context.Context, host string) ([]netip.Addr, error) {
+			return net.DefaultResolver.LookupNetIP(ctx, "ip", host)
+		}
+	}
+	found, err := r(ctx, host)
+	for i := range found {
+		found[i] = found[i].Unmap()
+	}
+	return found, err
 }
 
 // resolvePreferringFamily returns one of a host's addresses. It prefers the IP family of the bind address.

@@ -32,29 +32,6 @@ type seedJoiner struct {
 	hasLoggedFailure bool          // a failed join has been logged; used only with Config.WorksWithoutGossip
 }
 
-// seedTarget is a parsed entry of Config.SeedAddresses.
-type seedTarget struct {
-	host string
-	port uint16
-}
-
-// parseSeedTargets parses Config.SeedAddresses and returns all errors in it.
-func parseSeedTargets(join []string) ([]seedTarget, error) {
-	var targets []seedTarget
-	var errs []error
-	for _, j := range join {
-		host, port, err := splitAddress(j)
-		switch {
-		case err != nil:
-			errs = append(errs, fmt.Errorf("join %w", err))
-		case host == "" || port == 0:
-			errs = append(errs, fmt.Errorf("join %q: it needs a host, and a port that is not 0", j))
-		}
-		targets = append(targets, seedTarget{host, port})
-	}
-	return targets, errors.Join(errs...)
-}
-
 // run calls j.round repeatedly until ctx is done. The next round starts early if a member dies or leaves.
 func (j *seedJoiner) run(ctx context.Context) {
 	for ctx.Err() == nil {
@@ -181,4 +158,27 @@ func (j *seedJoiner) logJoinFailure(a netip.AddrPort, err error) {
 		j.hasLoggedFailure = true
 		j.log.Info("gossip gets no answer; the worker can do without it", "member", member)
 	}
+}
+
+// seedTarget is a parsed entry of Config.SeedAddresses.
+type seedTarget struct {
+	host string
+	port uint16
+}
+
+// parseSeedTargets parses Config.SeedAddresses and returns all errors in it.
+func parseSeedTargets(join []string) ([]seedTarget, error) {
+	var targets []seedTarget
+	var errs []error
+	for _, j := range join {
+		host, port, err := splitAddress(j)
+		switch {
+		case err != nil:
+			errs = append(errs, fmt.Errorf("join %w", err))
+		case host == "" || port == 0:
+			errs = append(errs, fmt.Errorf("join %q: it needs a host, and a port that is not 0", j))
+		}
+		targets = append(targets, seedTarget{host, port})
+	}
+	return targets, errors.Join(errs...)
 }

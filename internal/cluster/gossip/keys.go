@@ -22,58 +22,6 @@ const (
 	keyCheckInterval = time.Second
 )
 
-// NewKey returns a random key of 32 bytes, as a line for a key file.
-func NewKey() string {
-	key := make([]byte, 32)
-	rand.Read(key) //nolint:errcheck // it never fails
-	return base64.StdEncoding.EncodeToString(key)
-}
-
-// parseKeys returns the keys of a key file in order.
-func parseKeys(text []byte) ([][]byte, error) {
-	var keys [][]byte
-	for i, line := range strings.Split(string(text), "\n") {
-		n := i + 1
-		line := strings.TrimSpace(line)
-		if line == "" || strings.HasPrefix(line, "#") {
-			continue
-		}
-		key, err := parseKey(line)
-		if err != nil {
-			return nil, fmt.Errorf("line %d: %w", n, err)
-		}
-		if slices.ContainsFunc(keys, func(k []byte) bool { return bytes.Equal(k, key) }) {
-			return nil, fmt.Errorf("line %d: the same key again", n)
-		}
-		keys = append(keys, key)
-	}
-	switch {
-	case len(keys) == 0:
-		return nil, errors.New("no key in it: put one on a line, in base64 or hex, of 16, 24 or 32 bytes")
-	case len(keys) > maxKeys:
-		return nil, fmt.Errorf("%d keys in it: at most %d", len(keys), maxKeys)
-	}
-	return keys, nil
-}
-
-// parseKey decodes one key. The error doesn't quote the line, which may be a slightly damaged secret key.
-func parseKey(line string) ([]byte, error) {
-	if key, err := hex.DecodeString(line); err == nil && memberlist.ValidateKey(key) == nil {
-		return key, nil
-	}
-	key, err := base64.StdEncoding.DecodeString(line)
-	if err != nil {
-		key, err = base64.RawStdEncoding.DecodeString(line)
-	}
-	if err != nil {
-		return nil, errors.New("neither base64 nor hex")
-	}
-	if memberlist.ValidateKey(key) != nil {
-		return nil, fmt.Errorf("a key of %d bytes: it must have 16, 24 or 32", len(key))
-	}
-	return key, nil
-}
-
 // KeyFile is a file of keys, one per line, that can change while the process runs.
 type KeyFile struct {
 	purposeLabel   string // "gossip" or "lease", for messages
@@ -182,4 +130,56 @@ func (f *KeyFile) keysToMoveToFront(keys [][]byte) [][]byte {
 		}
 	}
 	return keys[:1]
+}
+
+// NewKey returns a random key of 32 bytes, as a line for a key file.
+func NewKey() string {
+	key := make([]byte, 32)
+	rand.Read(key) //nolint:errcheck // it never fails
+	return base64.StdEncoding.EncodeToString(key)
+}
+
+// parseKeys returns the keys of a key file in order.
+func parseKeys(text []byte) ([][]byte, error) {
+	var keys [][]byte
+	for i, line := range strings.Split(string(text), "\n") {
+		n := i + 1
+		line := strings.TrimSpace(line)
+		if line == "" || strings.HasPrefix(line, "#") {
+			continue
+		}
+		key, err := parseKey(line)
+		if err != nil {
+			return nil, fmt.Errorf("line %d: %w", n, err)
+		}
+		if slices.ContainsFunc(keys, func(k []byte) bool { return bytes.Equal(k, key) }) {
+			return nil, fmt.Errorf("line %d: the same key again", n)
+		}
+		keys = append(keys, key)
+	}
+	switch {
+	case len(keys) == 0:
+		return nil, errors.New("no key in it: put one on a line, in base64 or hex, of 16, 24 or 32 bytes")
+	case len(keys) > maxKeys:
+		return nil, fmt.Errorf("%d keys in it: at most %d", len(keys), maxKeys)
+	}
+	return keys, nil
+}
+
+// parseKey decodes one key. The error doesn't quote the line, which may be a slightly damaged secret key.
+func parseKey(line string) ([]byte, error) {
+	if key, err := hex.DecodeString(line); err == nil && memberlist.ValidateKey(key) == nil {
+		return key, nil
+	}
+	key, err := base64.StdEncoding.DecodeString(line)
+	if err != nil {
+		key, err = base64.RawStdEncoding.DecodeString(line)
+	}
+	if err != nil {
+		return nil, errors.New("neither base64 nor hex")
+	}
+	if memberlist.ValidateKey(key) != nil {
+		return nil, fmt.Errorf("a key of %d bytes: it must have 16, 24 or 32", len(key))
+	}
+	return key, nil
 }

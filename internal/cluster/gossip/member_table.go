@@ -65,42 +65,6 @@ func (t *memberTable) logChange(m Member, log *slog.Logger) {
 	log.Info(message, "name", m.Name, "incarnation", m.Incarnation, "role", m.Role, "gossip", m.GossipAddress)
 }
 
-func (m Member) isDeadOrLeft() bool { return m.State == Dead || m.State == Left }
-
-func equalMembers(a, b Member) bool {
-	return a.State == b.State && a.GossipAddress == b.GossipAddress && a.Role == b.Role && a.Term == b.Term && a.LogName == b.LogName && a.Slots == b.Slots &&
-		a.Zone == b.Zone && a.Version == b.Version && slices.Equal(a.GRPCAddresses, b.GRPCAddresses)
-}
-
-func compareMembers(a, b Member) int {
-	return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Incarnation, b.Incarnation))
-}
-
-func memberFromNode(n *memberlist.Node) (m Member, err error) {
-	m.Name, m.Incarnation, err = parseNodeName(n.Name)
-	if err != nil {
-		return Member{}, err
-	}
-	if err := decodeMetadata(n.Meta, &m); err != nil {
-		return Member{}, err
-	}
-	m.GossipAddress = n.Address()
-	m.State = stateFromMemberlist(n.State)
-	return m, nil
-}
-
-func stateFromMemberlist(s memberlist.NodeStateType) State {
-	switch s {
-	case memberlist.StateAlive:
-		return Alive
-	case memberlist.StateSuspect:
-		return Suspect
-	case memberlist.StateLeft:
-		return Left
-	}
-	return Dead
-}
-
 // addWatcher adds a watcher and calls it for every known member.
 func (t *memberTable) addWatcher(f func(Member)) {
 	t.mu.Lock()
@@ -141,4 +105,40 @@ func (t *memberTable) deadAddressesToContact(role Role) (dead []netip.AddrPort) 
 		}
 	}
 	return dead
+}
+
+func (m Member) isDeadOrLeft() bool { return m.State == Dead || m.State == Left }
+
+func equalMembers(a, b Member) bool {
+	return a.State == b.State && a.GossipAddress == b.GossipAddress && a.Role == b.Role && a.Term == b.Term && a.LogName == b.LogName && a.Slots == b.Slots &&
+		a.Zone == b.Zone && a.Version == b.Version && slices.Equal(a.GRPCAddresses, b.GRPCAddresses)
+}
+
+func compareMembers(a, b Member) int {
+	return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Incarnation, b.Incarnation))
+}
+
+func memberFromNode(n *memberlist.Node) (m Member, err error) {
+	m.Name, m.Incarnation, err = parseNodeName(n.Name)
+	if err != nil {
+		return Member{}, err
+	}
+	if err := decodeMetadata(n.Meta, &m); err != nil {
+		return Member{}, err
+	}
+	m.GossipAddress = n.Address()
+	m.State = stateFromMemberlist(n.State)
+	return m, nil
+}
+
+func stateFromMemberlist(s memberlist.NodeStateType) State {
+	switch s {
+	case memberlist.StateAlive:
+		return Alive
+	case memberlist.StateSuspect:
+		return Suspect
+	case memberlist.StateLeft:
+		return Left
+	}
+	return Dead
 }

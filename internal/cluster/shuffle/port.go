@@ -1,17 +1,13 @@
 package shuffle
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"net"
-	"net/netip"
-	"strconv"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/keepalive"
 	grpcpeer "google.golang.org/grpc/peer"
 	"google.golang.org/grpc/stats"
@@ -24,48 +20,6 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
-// NetworkConfig says how workers reach each other. With its zero value, a worker reads only from the store.
-type NetworkConfig struct {
-	// ListenAddress is the HOST:PORT on which this worker serves its outputs to other workers. If it is empty, the worker
-	// holds no outputs.
-	ListenAddress string
-	// AdvertiseIP is the IP address at which other workers reach this worker. The default is the host in the Listen
-	// address.
-	AdvertiseIP netip.Addr
-	// ServerCredentials holds the credentials for incoming connections from other workers. Client holds the credentials for
-	// outgoing connections.
-	ServerCredentials, ClientCredentials credentials.TransportCredentials
-}
-
-// mayHaveRemotePeers reports whether the readers may be on other machines.
-func (n NetworkConfig) mayHaveRemotePeers() bool {
-	return n.ListenAddress != "" && !identity.IsLoopbackAddress(n.ListenAddress)
-}
-
-// NoPort is the value of --exchange-port that keeps a worker from opening a port for other workers.
-const NoPort = "none"
-
-// CheckPortFlag validates a value of --exchange-port. It must be a port number, NoPort, or empty for any free port.
-func CheckPortFlag(setting string) error {
-	if _, err := strconv.ParseUint(setting, 10, 16); err != nil && setting != "" && setting != NoPort {
-		return fmt.Errorf("--exchange-port %.20q: give a number up to 65535, or %s", setting, NoPort)
-	}
-	return nil
-}
-
-// ListenAddress returns the value for NetworkConfig.ListenAddress, given a host and a port setting that CheckPortFlag has accepted.
-func ListenAddress(host, setting string) string {
-	if setting == NoPort {
-		return ""
-	}
-	return net.JoinHostPort(host, cmp.Or(setting, "0"))
-}
-
-// TLSNetworkConfig returns a Network with TLS between workers.
-func TLSNetworkConfig(listen string, reloader *identity.Reloader) NetworkConfig {
-	return NetworkConfig{ListenAddress: listen, ServerCredentials: reloader.ServerCredentials(), ClientCredentials: reloader.ClientCredentials(identity.Worker)}
-}
-
 const (
 	maxPendingHandshakes = 1_024
 	// maxStreamsPerConn limits the open reads or copies of one connection. Further calls wait on the caller's side.
@@ -76,6 +30,9 @@ const (
 	// an effect.
 	authorizationCacheTTL = time.Minute
 )
+
+// maxCachedAuthorizations limits how many reader permissions are cached per job.
+const maxCachedAuthorizations = 10_000
 
 // authorizationTimeout is how long a shuffle server waits for the coordinator to authorize a reader. It is long enough for a
 // failover. The limit is needed because readers wait indefinitely while the shuffle server answers their pings. Tests
@@ -175,9 +132,6 @@ func (s *Server) verifyLeaseWithCoordinator(ctx context.Context, object string, 
 	}
 	return err
 }
-
-// maxCachedAuthorizations limits how many reader permissions are cached per job.
-const maxCachedAuthorizations = 10_000
 
 // connLimitHandler reports to the listener when gRPC has finished a handshake or closed a connection.
 type connLimitHandler struct {

@@ -10,6 +10,10 @@ import (
 	"time"
 )
 
+// This file chooses the address that a process advertises to other machines. The address on which it listens (the
+// bind address) often can't be used for that, because it is a wildcard such as 0.0.0.0. Unless the user specifies an
+// address, the choice is therefore based on the routing table and on the machine's network interfaces.
+
 // AdvertisedHost returns the host at which other machines can reach a server that listens on the "host:port"
 // address bind. It returns the first of these that exists:
 //
@@ -24,14 +28,19 @@ func AdvertisedHost(ctx context.Context, advertise, bind string, join []string) 
 	return Resolver(nil).advertisedHost(ctx, advertise, bind, join, interfaceAddresses())
 }
 
+// advertisedHost implements AdvertisedHost for a machine with the given interface addresses.
 func (r Resolver) advertisedHost(ctx context.Context, advertise, bind string, join []string, localAddresses []netip.Addr) (string, error) {
 	if advertise != "" {
 		host, _, err := splitAdvertiseAddress(advertise)
-		if err == nil && host == "" {
-			err = fmt.Errorf("%q names no host", advertise)
+		if err != nil {
+			return "", err
 		}
-		return host, err
+		if host == "" {
+			return "", fmt.Errorf("%q names no host", advertise)
+		}
+		return host, nil
 	}
+
 	host, _, err := splitAddress(bind)
 	if err != nil {
 		return "", err
@@ -39,12 +48,13 @@ func (r Resolver) advertisedHost(ctx context.Context, advertise, bind string, jo
 	if !isWildcard(host) {
 		return host, nil
 	}
+
 	seeds, err := parseSeedTargets(join)
 	if err != nil {
 		return "", err
 	}
-	for _, t := range seeds {
-		if a, ok := r.localAddressForRoute(ctx, t); ok {
+	for _, seed := range seeds {
+		if a, ok := r.localAddressForRoute(ctx, seed); ok {
 			return a.String(), nil
 		}
 	}
@@ -62,6 +72,7 @@ func AdvertisedAddresses(ctx context.Context, advertise, bind string) ([]string,
 	if err != nil {
 		return nil, fmt.Errorf("find the address to advertise: %w", err)
 	}
+
 	_, port, err := splitAdvertiseAddress(advertise)
 	if port == 0 {
 		_, port, err = splitAddress(bind)
@@ -69,24 +80,30 @@ func AdvertisedAddresses(ctx context.Context, advertise, bind string) ([]string,
 	if err != nil {
 		return nil, fmt.Errorf("find the port to advertise: %w", err)
 	}
+
 	for i, host := range hosts {
 		hosts[i] = net.JoinHostPort(host, strconv.Itoa(int(port)))
 	}
 	return hosts, nil
 }
 
+// advertisedHosts returns the hosts for AdvertisedAddresses, on a machine with the given interface addresses.
 func advertisedHosts(ctx context.Context, advertise, bind string, localAddresses []netip.Addr) ([]string, error) {
 	host, err := Resolver(nil).advertisedHost(ctx, advertise, bind, nil, localAddresses)
 	if err != nil {
 		return nil, err
 	}
-	listened := HostFromAddress(bind)
-	if bound, _ := netip.ParseAddr(listened); advertise != "" || !isWildcard(listened) || bound.Is4() {
+
+	bindHost := HostFromAddress(bind)
+	bindIP, _ := netip.ParseAddr(bindHost)
+	listensOnBothFamilies := isWildcard(bindHost) && !bindIP.Is4()
+	if advertise != "" || !listensOnBothFamilies {
 		return []string{host}, nil
 	}
+
 	best := mostReachableAddress(localAddresses)
-	others := slices.DeleteFunc(slices.Clone(localAddresses), func(a netip.Addr) bool { return a.Is4() == best.Is4() })
-	if other := mostReachableAddress(others); reachabilityRank(other) > 0 {
+	otherFamily := slices.DeleteFunc(slices.Clone(localAddresses), func(a netip.Addr) bool { return a.Is4() == best.Is4() })
+	if other := mostReachableAddress(otherFamily); reachabilityRank(other) > rankUnroutable {
 		return []string{host, other.String()}, nil
 	}
 	return []string{host}, nil
@@ -94,11 +111,11 @@ func advertisedHosts(ctx context.Context, advertise, bind string, localAddresses
 
 // splitAddress parses "host:port".
 func splitAddress(address string) (host string, port uint16, err error) {
-	host, text, err := net.SplitHostPort(address)
+	host, portText, err := net.SplitHostPort(address)
 	if err != nil {
 		return "", 0, fmt.Errorf("%q is not HOST:PORT (an IPv6 address goes in brackets)", address)
 	}
-	n, err := strconv.ParseUint(text, 10, 16)
+	n, err := strconv.ParseUint(portText, 10, 16)
 	if err != nil {
 		return "", 0, fmt.Errorf("%q is not HOST:PORT: the port is a number up to 65535", address)
 	}
@@ -128,8 +145,8 @@ func isWildcard(host string) bool {
 	return host == "" || err == nil && a.IsUnspecified()
 }
 
-// localAddressForRoute returns the local address of the kernel's route to a target. It sends no
-// packet to the target.
+// localAddressForRoute returns the local address of the kernel's route to a seed. Dialing a UDP socket selects
+// the route without sending a packet.
 func (r Resolver) localAddressForRoute(ctx context.Context, seed seedTarget) (netip.Addr, bool) {
 	found, _ := r.Resolve(ctx, seed.host)
 	for _, a := range found {
@@ -159,8 +176,8 @@ func interfaceAddresses() (own []netip.Addr) {
 	return own
 }
 
-// mostReachableAddress picks the address at which other machines are most likely to reach this machine. It prefers IPv4 to
-// IPv6, because few fleets are IPv6-only. Within a family, it prefers private addresses to public ones. It falls
+// mostReachableAddress picks the address at which other machines are most likely to reach this machine. It prefers IPv4
+// to IPv6, because few fleets are IPv6-only. Within a family, it prefers private addresses to public ones. It falls
 // back to loopback.
 func mostReachableAddress(own []netip.Addr) netip.Addr {
 	best := netip.AddrFrom4([4]byte{127, 0, 0, 1})
@@ -172,18 +189,28 @@ func mostReachableAddress(own []netip.Addr) netip.Addr {
 	return best
 }
 
+// The ranks of addresses, in increasing order of preference.
+const (
+	rankUnroutable = iota // loopback, link-local or multicast
+	rankPublicIPv6
+	rankPrivateIPv6
+	rankPublicIPv4
+	rankPrivateIPv4
+)
+
 func reachabilityRank(a netip.Addr) int {
-	if !a.IsGlobalUnicast() {
-		return 0
+	switch {
+	case !a.IsGlobalUnicast():
+		return rankUnroutable
+	case a.Is4() && a.IsPrivate():
+		return rankPrivateIPv4
+	case a.Is4():
+		return rankPublicIPv4
+	case a.IsPrivate():
+		return rankPrivateIPv6
+	default:
+		return rankPublicIPv6
 	}
-	n := 1
-	if a.Is4() {
-		n += 2
-	}
-	if a.IsPrivate() {
-		n++
-	}
-	return n
 }
 
 // resolveTimeout limits one DNS lookup.
@@ -198,6 +225,7 @@ func (r Resolver) Resolve(ctx context.Context, host string) ([]netip.Addr, error
 	if a, err := netip.ParseAddr(host); err == nil {
 		return []netip.Addr{a.Unmap()}, nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
 	if r == nil {
@@ -205,6 +233,7 @@ func (r Resolver) Resolve(ctx context.Context, host string) ([]netip.Addr, error
 			return net.DefaultResolver.LookupNetIP(ctx, "ip", host)
 		}
 	}
+
 	found, err := r(ctx, host)
 	for i := range found {
 		found[i] = found[i].Unmap()
@@ -221,8 +250,10 @@ func (r Resolver) resolvePreferringFamily(ctx context.Context, host string, bind
 	if len(found) == 0 {
 		return netip.Addr{}, fmt.Errorf("%s has no address", host)
 	}
-	same := func(a netip.Addr) bool { return a.Is4() == bind.Is4() }
-	if i := slices.IndexFunc(found, same); bind.IsValid() && !bind.IsUnspecified() && i >= 0 {
+
+	hasPreferredFamily := bind.IsValid() && !bind.IsUnspecified()
+	sameFamily := func(a netip.Addr) bool { return a.Is4() == bind.Is4() }
+	if i := slices.IndexFunc(found, sameFamily); hasPreferredFamily && i >= 0 {
 		return found[i], nil
 	}
 	return found[0], nil

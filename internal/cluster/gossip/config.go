@@ -20,14 +20,14 @@ type Config struct {
 	// BindAddress is the "host:port" to listen on, for both UDP and TCP. Port 0 picks a free port. An
 	// empty host means all addresses.
 	BindAddress string
-	// BoundSockets are sockets that are already bound to the Bind address. If Ports is nil, Start opens them. The member
+	// BoundSockets are sockets that are already bound to BindAddress. If it is nil, Start binds its own. The member
 	// closes them when it shuts down.
 	BoundSockets *Sockets
 	// AdvertiseAddress is the address that other members use: "host:port", or "host" for the
 	// listening port. If it is empty, AdvertisedHost chooses one.
 	AdvertiseAddress string
-	// SeedAddresses lists the seed members as "host:port". A host name stands for all addresses that it resolves to, and is
-	// resolved again periodically.
+	// SeedAddresses lists the seed members as "host:port". A host name stands for all addresses that it resolves to,
+	// and is resolved again periodically.
 	SeedAddresses []string
 	// WorksWithoutGossip means that the member also works without gossip. Unreachable seeds are then logged only once.
 	WorksWithoutGossip bool
@@ -36,8 +36,8 @@ type Config struct {
 	KeyFile string
 	// ReadKeys supplies keys from memory if KeyFile is empty. It may be nil.
 	ReadKeys func() ([]byte, error)
-	// RequireSameUser refuses TCP connections to and from other Unix users, so that their members can't join. It doesn't
-	// protect UDP, because any user can forge a packet's source; that takes a gossip key.
+	// RequireSameUser refuses TCP connections to and from other Unix users, so that their members can't join. It
+	// doesn't protect UDP, because any user can forge a packet's source; that takes a gossip key.
 	RequireSameUser bool
 	// TimingProfile is "lan", "wan" or "local". The default is "local" if the advertised address is
 	// loopback, and "lan" otherwise.
@@ -52,7 +52,7 @@ type Config struct {
 	Version string
 	// Resolver looks up host names. Nil means the system's resolver.
 	Resolver Resolver
-	// Logger gets the changes of members, at a limited rate. Nil means slog's default.
+	// Logger receives the changes of members' states, at a limited rate. Nil means slog's default.
 	Logger *slog.Logger
 }
 
@@ -71,34 +71,49 @@ func (c Config) validate() error {
 	if len(c.GRPCAddresses) > MaxGRPCAddresses {
 		errs = append(errs, fmt.Errorf("%d addresses: at most %d", len(c.GRPCAddresses), MaxGRPCAddresses))
 	}
-	_, err := parseSeedTargets(c.SeedAddresses)
-	return errors.Join(append(errs, err)...)
+	if _, err := parseSeedTargets(c.SeedAddresses); err != nil {
+		errs = append(errs, err)
+	}
+	return errors.Join(errs...)
 }
 
+// toMember returns a Member with the fields that this process publishes in its metadata.
 func (c Config) toMember(term uint64, log LogName) Member {
-	return Member{Role: c.Role, Term: term, LogName: log, GRPCAddresses: c.GRPCAddresses, Slots: c.Slots, Zone: c.Zone, Version: c.Version}
+	return Member{
+		Role:          c.Role,
+		Term:          term,
+		LogName:       log,
+		GRPCAddresses: c.GRPCAddresses,
+		Slots:         c.Slots,
+		Zone:          c.Zone,
+		Version:       c.Version,
+	}
 }
 
-// resolveAddresses resolves c.Bind and c.Advertise. In the bind address, the zero Addr means all addresses, and port 0
-// means any free port. In the advertised address, port 0 means the port that is actually bound.
+// resolveAddresses resolves c.BindAddress and c.AdvertiseAddress. In the bind address, the zero Addr means all
+// addresses, and port 0 means any free port. In the advertised address, port 0 means the port that is actually bound.
 func (c Config) resolveAddresses(ctx context.Context) (bind, advertised netip.AddrPort, err error) {
-	host, port, err := splitAddress(c.BindAddress)
+	bindHost, bindPort, err := splitAddress(c.BindAddress)
 	if err != nil {
 		return bind, advertised, fmt.Errorf("gossip on %w", err)
 	}
-	var ip netip.Addr
-	if !isWildcard(host) {
-		if ip, err = c.Resolver.resolvePreferringFamily(ctx, host, netip.Addr{}); err != nil {
+	var bindIP netip.Addr
+	if !isWildcard(bindHost) {
+		bindIP, err = c.Resolver.resolvePreferringFamily(ctx, bindHost, netip.Addr{})
+		if err != nil {
 			return bind, advertised, fmt.Errorf("gossip on %s: %w", c.BindAddress, err)
 		}
 	}
-	bind = netip.AddrPortFrom(ip, port)
-	if host, err = c.Resolver.advertisedHost(ctx, c.AdvertiseAddress, c.BindAddress, c.SeedAddresses, interfaceAddresses()); err != nil {
+	bind = netip.AddrPortFrom(bindIP, bindPort)
+
+	advertisedHost, err := c.Resolver.advertisedHost(ctx, c.AdvertiseAddress, c.BindAddress, c.SeedAddresses, interfaceAddresses())
+	if err != nil {
 		return bind, advertised, fmt.Errorf("advertise %w", err)
 	}
-	if ip, err = c.Resolver.resolvePreferringFamily(ctx, host, ip); err != nil {
-		return bind, advertised, fmt.Errorf("advertise %s: %w", host, err)
+	advertisedIP, err := c.Resolver.resolvePreferringFamily(ctx, advertisedHost, bindIP)
+	if err != nil {
+		return bind, advertised, fmt.Errorf("advertise %s: %w", advertisedHost, err)
 	}
-	_, port, _ = splitAdvertiseAddress(c.AdvertiseAddress) // this can't fail, because advertisedHost has already parsed the address
-	return bind, netip.AddrPortFrom(ip, port), nil
+	_, advertisedPort, _ := splitAdvertiseAddress(c.AdvertiseAddress) // advertisedHost has validated the address
+	return bind, netip.AddrPortFrom(advertisedIP, advertisedPort), nil
 }

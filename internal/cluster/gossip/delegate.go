@@ -1,11 +1,9 @@
 package gossip
 
-import (
-	"github.com/hashicorp/memberlist"
-)
+import "github.com/hashicorp/memberlist"
 
-// memberlistDelegate supplies this member's metadata to memberlist, and receives memberlist's events. Memberlist holds its
-// lock during an event, so the handlers do nothing but wake refreshMembersLoop.
+// memberlistDelegate supplies this member's metadata to memberlist, and receives memberlist's events. Memberlist holds
+// its lock during an event, so the handlers do nothing but wake refreshMembersLoop.
 type memberlistDelegate struct{ gossip *Gossip }
 
 // NodeMeta returns this member's encoded metadata.
@@ -16,6 +14,8 @@ func (d memberlistDelegate) NotifyJoin(*memberlist.Node) { trySignal(d.gossip.me
 func (d memberlistDelegate) NotifyLeave(*memberlist.Node) { trySignal(d.gossip.memberChanged) }
 
 func (d memberlistDelegate) NotifyUpdate(*memberlist.Node) { trySignal(d.gossip.memberChanged) }
+
+// Millrace gossips nothing but metadata, so the remaining methods of memberlist.Delegate do nothing.
 
 func (d memberlistDelegate) NotifyMsg([]byte) {}
 

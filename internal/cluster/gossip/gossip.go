@@ -31,6 +31,15 @@ import (
 	"github.com/millrace/millrace/internal/base/connlimit"
 )
 
+// This file contains the life cycle of a member:
+//
+//  1. Start binds the sockets and creates the memberlist instance, which answers other members from then on.
+//  2. Run contacts the seeds (see seedJoiner), and keeps copying memberlist's state into the member table, from which
+//     Members and Watch are served.
+//  3. Leave announces a graceful exit. If Run is cancelled instead, the other members declare this one dead.
+//
+// A seed is a configured address through which a member joins the cluster. A node is memberlist's record of a member.
+
 // packetLabel is in every packet. It keeps other programs that use memberlist out of the cluster.
 const packetLabel = "millrace/1"
 
@@ -49,8 +58,8 @@ type Gossip struct {
 	memberChanged   chan struct{}    // signals that a member joined, left or changed
 	memberDeparted  chan struct{}    // signals that a member died or left
 
-	resolvedSeeds atomic.Value // the result of Seeds
-	hasJoined     atomic.Bool  // the result of Joined
+	resolvedSeeds atomic.Value // a []netip.AddrPort; see Seeds
+	hasJoined     atomic.Bool  // see HasJoined
 
 	lifetime context.Context // when this context ends, Run stops and outgoing connections are closed
 	stop     context.CancelFunc
@@ -68,7 +77,13 @@ func Start(ctx context.Context, c Config) (*Gossip, error) {
 	if err != nil {
 		return nil, err
 	}
-	g := &Gossip{config: c, log: cmp.Or(c.Logger, slog.Default()), memberChanged: make(chan struct{}, 1), memberDeparted: make(chan struct{}, 1)}
+
+	g := &Gossip{
+		config:         c,
+		log:            cmp.Or(c.Logger, slog.Default()),
+		memberChanged:  make(chan struct{}, 1),
+		memberDeparted: make(chan struct{}, 1),
+	}
 	g.encodedMetadata.Store(&meta)
 	if c.KeyFile != "" {
 		g.keys, err = OpenKeyFile("gossip", c.KeyFile, g.log)
@@ -78,6 +93,7 @@ func Start(ctx context.Context, c Config) (*Gossip, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	g.lifetime, g.stop = context.WithCancel(context.WithoutCancel(ctx))
 	if err := g.startMemberlist(ctx); err != nil {
 		g.stop()
@@ -86,6 +102,7 @@ func Start(ctx context.Context, c Config) (*Gossip, error) {
 	return g, nil
 }
 
+// startMemberlist binds the sockets, unless they are already bound, and starts memberlist and its state reader.
 func (g *Gossip) startMemberlist(ctx context.Context) error {
 	bind, advertised, err := g.config.resolveAddresses(ctx)
 	if err != nil {
@@ -95,8 +112,7 @@ func (g *Gossip) startMemberlist(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	c := *g.timing.memberlistConfig
-	c.Logger = log.New(memberlistLogWriter{g}, "", 0)
+
 	sockets := g.config.BoundSockets
 	if sockets == nil {
 		if sockets, err = bindTCPAndUDP(bind); err != nil {
@@ -107,6 +123,9 @@ func (g *Gossip) startMemberlist(ctx context.Context) error {
 	port := sockets.port()
 	advertised = netip.AddrPortFrom(advertised.Addr(), cmp.Or(advertised.Port(), port))
 	g.ownAddresses = []netip.AddrPort{advertised, netip.AddrPortFrom(bind.Addr(), port)}
+
+	c := *g.timing.memberlistConfig
+	c.Logger = log.New(memberlistLogWriter{g}, "", 0)
 	c.Name = formatNodeName(g.config.Name, g.config.Incarnation)
 	c.Label = packetLabel
 	c.Transport = t
@@ -119,11 +138,13 @@ func (g *Gossip) startMemberlist(ctx context.Context) error {
 	if g.keys != nil {
 		c.Keyring = g.keys.keyring
 	}
+
 	g.memberlist, err = memberlist.Create(&c)
 	if err != nil {
 		t.Shutdown() //nolint:errcheck // it never fails
 		return fmt.Errorf("gossip: %w", err)
 	}
+
 	g.stateReader, err = newMemberStateReader(t, c.Keyring)
 	if err != nil {
 		g.memberlist.Shutdown() //nolint:errcheck // err is the cause
@@ -137,13 +158,15 @@ func (g *Gossip) startMemberlist(ctx context.Context) error {
 // cancelling ctx. Otherwise the other members consider this one dead.
 func (g *Gossip) Run(ctx context.Context) error {
 	defer context.AfterFunc(ctx, g.stop)()
-	j := &seedJoiner{Gossip: g, lastContactAt: make(map[netip.AddrPort]time.Time)}
-	j.seedTargets, _ = parseSeedTargets(g.config.SeedAddresses) // this can't fail, because Start has validated the addresses
+
+	seeds, _ := parseSeedTargets(g.config.SeedAddresses) // Start has validated the addresses
+	joiner := &seedJoiner{Gossip: g, seedTargets: seeds, lastContactAt: make(map[netip.AddrPort]time.Time)}
 	var work sync.WaitGroup
-	work.Go(func() { j.run(g.lifetime) })
+	work.Go(func() { joiner.run(g.lifetime) })
 	if g.keys != nil {
 		work.Go(func() { g.keys.ReloadOnChange(g.lifetime) })
 	}
+
 	g.refreshMembersLoop()
 	work.Wait()
 	return g.close()
@@ -181,12 +204,14 @@ func (g *Gossip) refreshMembers() {
 	if g.closed {
 		return
 	}
+
 	nodes, err := g.stateReader.readNodes()
 	if err != nil {
 		g.warnRateLimited("can't read the gossip member list", "error", err.Error())
 		return
 	}
-	if g.members.update(g.decodeMembers(nodes), g.log) {
+	anyDeparted := g.members.update(g.decodeMembers(nodes), g.log)
+	if anyDeparted {
 		trySignal(g.memberDeparted)
 	}
 }
@@ -196,11 +221,12 @@ func (g *Gossip) refreshMembers() {
 func (g *Gossip) decodeMembers(nodes []*memberlist.Node) map[string]Member {
 	members := make(map[string]Member, len(nodes))
 	for _, n := range nodes {
-		if m, err := memberFromNode(n); err == nil {
-			members[n.Name] = m
-		} else {
+		member, err := memberFromNode(n)
+		if err != nil {
 			g.warnRateLimited("member ignored: its metadata is missing or from a newer version", "member", n.Name+" at "+n.Address())
+			continue
 		}
+		members[n.Name] = member
 	}
 	delete(members, formatNodeName(g.config.Name, g.config.Incarnation))
 	return members
@@ -209,8 +235,8 @@ func (g *Gossip) decodeMembers(nodes []*memberlist.Node) map[string]Member {
 // exchangeMemberLists exchanges member lists with the member at the given address.
 func (g *Gossip) exchangeMemberLists(a netip.AddrPort) error {
 	if _, err := g.memberlist.Join([]string{a.String()}); err != nil {
-		if one := errors.Unwrap(err); one != nil {
-			return one // strip memberlist's multi-error heading
+		if cause := errors.Unwrap(err); cause != nil {
+			return cause // strip memberlist's multi-error heading
 		}
 		return err
 	}
@@ -240,8 +266,8 @@ func (g *Gossip) HasJoined() bool { return g.hasJoined.Load() }
 // AdvertisedAddress returns this member's advertised gossip address as "host:port".
 func (g *Gossip) AdvertisedAddress() string { return g.ownAddresses[0].String() }
 
-// AnnounceLeadership announces that this coordinator is the leader of the given log in the given term. Term 0 announces that it
-// is not the leader. Lead doesn't wait for other members to learn this.
+// AnnounceLeadership announces that this coordinator is the leader of the given log in the given term. Term 0 announces
+// that it is not the leader. It doesn't wait for other members to learn this.
 func (g *Gossip) AnnounceLeadership(term uint64, log LogName) {
 	meta, err := encodeMetadata(g.config.toMember(term, log))
 	if err != nil {
@@ -250,6 +276,7 @@ func (g *Gossip) AnnounceLeadership(term uint64, log LogName) {
 		panic("gossip: " + err.Error())
 	}
 	g.encodedMetadata.Store(&meta)
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if !g.closed {
@@ -267,6 +294,7 @@ func (g *Gossip) Leave(timeout time.Duration) error {
 	}
 	err := g.memberlist.Leave(timeout)
 	g.mu.Unlock()
+
 	if err != nil {
 		err = fmt.Errorf("leave the cluster: no member was notified within %v", timeout)
 	}

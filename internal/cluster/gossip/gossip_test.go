@@ -29,7 +29,7 @@ type testMember struct {
 	stop    func()
 }
 
-// startMember starts a member on a free loopback port, and stops it when the test ends. The callback `change` may edit
+// startMember starts a member on a free loopback port, and stops it when the test ends. The configure callback may edit
 // the member's configuration.
 func startMember(t *testing.T, name string, configure func(*Config)) *testMember {
 	t.Helper()

@@ -17,9 +17,15 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
+// This file keeps a keyring in sync with a key file, so that keys can be rotated without a restart. ReloadOnChange
+// polls the file, loadIfChanged parses it if its content has changed, and replaceKeys updates the keyring while other
+// goroutines are using it. The package comment describes the file's format and the steps of a rotation.
+
 const (
 	maxKeys          = 16 // the maximum number of keys in a key file
 	keyCheckInterval = time.Second
+	// groupOrOtherAccess are the permission bits that give other users access to a file.
+	groupOrOtherAccess = 0o077
 )
 
 // KeyFile is a file of keys, one per line, that can change while the process runs.
@@ -67,7 +73,9 @@ func (f *KeyFile) reloadAndLog() {
 	if info, err := os.Stat(f.path); err == nil && !info.Mode().IsRegular() {
 		return // don't reload from a pipe, which can be read only once
 	}
-	switch changed, err := f.loadIfChanged(); {
+
+	changed, err := f.loadIfChanged()
+	switch {
 	case changed && err != nil:
 		f.log.Error(f.purposeLabel+" keys not changed", "file", f.path, "error", err)
 	case changed:
@@ -79,15 +87,17 @@ func (f *KeyFile) reloadAndLog() {
 // reordering the keys doesn't change the size, and on some file systems may not change the modification time.
 func (f *KeyFile) loadIfChanged() (changed bool, err error) {
 	text, err := f.readContent()
-	read := fmt.Sprint(string(text), err)
-	changed = read != f.lastReadResult
-	f.lastReadResult = read
+	result := fmt.Sprint(string(text), err) // includes the error, so that a persistent failure is logged only once
+	changed = result != f.lastReadResult
+	f.lastReadResult = result
 	if !changed || err != nil {
 		return changed, err
 	}
-	if info, err := os.Stat(f.path); err == nil && info.Mode().Perm()&0o077 != 0 {
+
+	if info, err := os.Stat(f.path); err == nil && info.Mode().Perm()&groupOrOtherAccess != 0 {
 		f.log.Warn(f.purposeLabel+" key file can be read by others: chmod 600", "file", f.path)
 	}
+
 	keys, err := parseKeys(text)
 	if err != nil {
 		return true, err
@@ -103,6 +113,7 @@ func (f *KeyFile) replaceKeys(keys [][]byte) error {
 			return err
 		}
 	}
+
 	// RemoveKey shifts the keyring in place, which races with decryption unless the removed key is the last one.
 	// So first push the obsolete keys to the end, by moving the wanted keys to the front with UseKey. The primary
 	// key is moved last.
@@ -111,7 +122,9 @@ func (f *KeyFile) replaceKeys(keys [][]byte) error {
 			return err
 		}
 	}
-	for _, key := range slices.Backward(slices.Clone(f.keyring.GetKeys()[len(keys):])) {
+
+	obsolete := slices.Clone(f.keyring.GetKeys()[len(keys):])
+	for _, key := range slices.Backward(obsolete) {
 		if err := f.keyring.RemoveKey(key); err != nil {
 			return err
 		}
@@ -119,13 +132,14 @@ func (f *KeyFile) replaceKeys(keys [][]byte) error {
 	return nil
 }
 
-// keysToMoveToFront returns the keys that install must move to the front of the keyring. If the obsolete keys are already
-// at the end, only the primary key has to move.
+// keysToMoveToFront returns the keys that replaceKeys must move to the front of the keyring. If the obsolete keys are
+// already at the end, only the primary key has to move.
 func (f *KeyFile) keysToMoveToFront(keys [][]byte) [][]byte {
-	after := slices.DeleteFunc(slices.Clone(f.keyring.GetKeys()), func(k []byte) bool { return bytes.Equal(k, keys[0]) })
-	for i, key := range after {
-		unwanted := !slices.ContainsFunc(keys, func(k []byte) bool { return bytes.Equal(k, key) })
-		if unwanted && i < len(keys)-1 {
+	isPrimary := func(k []byte) bool { return bytes.Equal(k, keys[0]) }
+	secondaryKeys := slices.DeleteFunc(slices.Clone(f.keyring.GetKeys()), isPrimary)
+	wantedSecondaryCount := len(keys) - 1
+	for i, key := range secondaryKeys {
+		if i < wantedSecondaryCount && !containsKey(keys, key) {
 			return keys
 		}
 	}
@@ -143,20 +157,22 @@ func NewKey() string {
 func parseKeys(text []byte) ([][]byte, error) {
 	var keys [][]byte
 	for i, line := range strings.Split(string(text), "\n") {
-		n := i + 1
+		lineNumber := i + 1
 		line := strings.TrimSpace(line)
 		if line == "" || strings.HasPrefix(line, "#") {
 			continue
 		}
+
 		key, err := parseKey(line)
 		if err != nil {
-			return nil, fmt.Errorf("line %d: %w", n, err)
+			return nil, fmt.Errorf("line %d: %w", lineNumber, err)
 		}
-		if slices.ContainsFunc(keys, func(k []byte) bool { return bytes.Equal(k, key) }) {
-			return nil, fmt.Errorf("line %d: the same key again", n)
+		if containsKey(keys, key) {
+			return nil, fmt.Errorf("line %d: the same key again", lineNumber)
 		}
 		keys = append(keys, key)
 	}
+
 	switch {
 	case len(keys) == 0:
 		return nil, errors.New("no key in it: put one on a line, in base64 or hex, of 16, 24 or 32 bytes")
@@ -166,11 +182,16 @@ func parseKeys(text []byte) ([][]byte, error) {
 	return keys, nil
 }
 
+func containsKey(keys [][]byte, key []byte) bool {
+	return slices.ContainsFunc(keys, func(k []byte) bool { return bytes.Equal(k, key) })
+}
+
 // parseKey decodes one key. The error doesn't quote the line, which may be a slightly damaged secret key.
 func parseKey(line string) ([]byte, error) {
 	if key, err := hex.DecodeString(line); err == nil && memberlist.ValidateKey(key) == nil {
 		return key, nil
 	}
+
 	key, err := base64.StdEncoding.DecodeString(line)
 	if err != nil {
 		key, err = base64.RawStdEncoding.DecodeString(line)

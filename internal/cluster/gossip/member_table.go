@@ -14,10 +14,11 @@ import (
 	"github.com/millrace/millrace/internal/base/connlimit"
 )
 
-// memberTable holds the known members, and the callbacks that watch them for changes.
+// memberTable holds the known members, and the callbacks that watch them for changes. Gossip.refreshMembers passes it
+// complete snapshots of memberlist's state, and the table derives the changes by comparing each with the previous one.
 type memberTable struct {
 	mu         sync.Mutex        // also held while watchers are called
-	byNodeName map[string]Member // by formatNodeName
+	byNodeName map[string]Member // see formatNodeName
 	watchers   []func(Member)
 	logLimit   connlimit.LogLimit
 }
@@ -27,10 +28,11 @@ type memberTable struct {
 func (t *memberTable) update(latest map[string]Member, log *slog.Logger) (anyDeparted bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	var changes []Member
 	for name, old := range t.byNodeName {
 		if _, ok := latest[name]; !ok {
-			old.State = Unknown
+			old.State = Unknown // memberlist has forgotten the member
 			changes = append(changes, old)
 		}
 	}
@@ -40,6 +42,7 @@ func (t *memberTable) update(latest map[string]Member, log *slog.Logger) (anyDep
 		}
 	}
 	t.byNodeName = latest
+
 	slices.SortFunc(changes, compareMembers)
 	for _, m := range changes {
 		anyDeparted = anyDeparted || m.isDeadOrLeft()
@@ -59,6 +62,7 @@ func (t *memberTable) logChange(m Member, log *slog.Logger) {
 	if !ok {
 		return
 	}
+
 	if suppressed > 0 {
 		log = log.With("suppressed", suppressed)
 	}
@@ -92,16 +96,21 @@ func (t *memberTable) aliveByAddress() map[string]bool {
 	return alive
 }
 
-// deadAddressesToContact returns the gossip addresses of the dead members that a member with the given role should contact.
-// A coordinator contacts all dead members. A worker contacts only dead coordinators.
+// deadAddressesToContact returns the gossip addresses of the dead members that a member with the given role should
+// contact. A coordinator contacts all dead members. A worker contacts only dead coordinators.
 func (t *memberTable) deadAddressesToContact(role Role) (dead []netip.AddrPort) {
 	alive := t.aliveByAddress()
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	for _, m := range t.byNodeName {
-		matters := role == Coordinator || m.Role == Coordinator
-		if a, err := netip.ParseAddrPort(m.GossipAddress); err == nil && matters && m.State == Dead && !alive[m.GossipAddress] {
-			dead = append(dead, a)
+		shouldContact := role == Coordinator || m.Role == Coordinator
+		isAddressReused := alive[m.GossipAddress] // for example, by the member's next incarnation
+		if m.State != Dead || !shouldContact || isAddressReused {
+			continue
+		}
+		if address, err := netip.ParseAddrPort(m.GossipAddress); err == nil {
+			dead = append(dead, address)
 		}
 	}
 	return dead
@@ -109,9 +118,12 @@ func (t *memberTable) deadAddressesToContact(role Role) (dead []netip.AddrPort) 
 
 func (m Member) isDeadOrLeft() bool { return m.State == Dead || m.State == Left }
 
+// equalMembers reports whether two snapshots of the same member are equal.
 func equalMembers(a, b Member) bool {
-	return a.State == b.State && a.GossipAddress == b.GossipAddress && a.Role == b.Role && a.Term == b.Term && a.LogName == b.LogName && a.Slots == b.Slots &&
-		a.Zone == b.Zone && a.Version == b.Version && slices.Equal(a.GRPCAddresses, b.GRPCAddresses)
+	return a.State == b.State && a.Role == b.Role &&
+		a.Term == b.Term && a.LogName == b.LogName &&
+		a.Slots == b.Slots && a.Zone == b.Zone && a.Version == b.Version &&
+		a.GossipAddress == b.GossipAddress && slices.Equal(a.GRPCAddresses, b.GRPCAddresses)
 }
 
 func compareMembers(a, b Member) int {

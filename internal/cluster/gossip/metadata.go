@@ -31,19 +31,27 @@ var errInvalidMetadata = errors.New("invalid member metadata")
 
 // encodeMetadata encodes a member's metadata. It fails if the result is too large.
 func encodeMetadata(m Member) ([]byte, error) {
-	meta := &workpb.MemberMetadata{Role: string(m.Role), Addresses: m.GRPCAddresses, Slots: uint64(m.Slots), Zone: m.Zone, Version: m.Version}
+	meta := &workpb.MemberMetadata{
+		Role:      string(m.Role),
+		Addresses: m.GRPCAddresses,
+		Slots:     uint64(m.Slots),
+		Zone:      m.Zone,
+		Version:   m.Version,
+	}
 	// Always encode the term and the log name, even when they are zero. The size then stays the same when the
 	// coordinator becomes the leader, so the metadata still fits.
 	if m.Role == Coordinator {
 		meta.Term = &m.Term
 		meta.LogName = m.LogName[:]
 	}
+
 	b, err := proto.MarshalOptions{}.MarshalAppend([]byte{metadataFormatVersion}, meta)
 	if err != nil {
 		return nil, fmt.Errorf("the addresses, zone and version of a gossip member must be UTF-8: %w", err)
 	}
 	if len(b) > maxMetadataBytes {
-		return nil, fmt.Errorf("gossip allows %d bytes per member, but the addresses, zone (%d bytes) and version (%d bytes) take %d: give fewer or shorter ones",
+		return nil, fmt.Errorf("gossip allows %d bytes per member, "+
+			"but the addresses, zone (%d bytes) and version (%d bytes) take %d: give fewer or shorter ones",
 			maxMetadataBytes, len(m.Zone), len(m.Version), len(b))
 	}
 	return b, nil
@@ -51,13 +59,19 @@ func encodeMetadata(m Member) ([]byte, error) {
 
 // decodeMetadata decodes metadata into m.
 func decodeMetadata(b []byte, m *Member) error {
+	if len(b) == 0 || b[0] != metadataFormatVersion {
+		return errInvalidMetadata
+	}
 	meta := &workpb.MemberMetadata{}
-	if len(b) == 0 || b[0] != metadataFormatVersion || proto.Unmarshal(b[1:], meta) != nil {
+	if err := proto.Unmarshal(b[1:], meta); err != nil {
 		return errInvalidMetadata
 	}
-	if meta.Role == "" || len(meta.Addresses) > MaxGRPCAddresses || slices.Contains(meta.Addresses, "") || meta.Slots > math.MaxInt32 {
+
+	hasValidAddresses := len(meta.Addresses) <= MaxGRPCAddresses && !slices.Contains(meta.Addresses, "")
+	if meta.Role == "" || !hasValidAddresses || meta.Slots > math.MaxInt32 {
 		return errInvalidMetadata
 	}
+
 	m.Role = Role(meta.Role)
 	m.GRPCAddresses = meta.Addresses
 	m.Slots = int(meta.Slots)

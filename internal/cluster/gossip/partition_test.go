@@ -12,12 +12,12 @@ import (
 	"time"
 )
 
-// partitionProxy forwards UDP and TCP to a member. While it is cut, it drops all traffic.
+// partitionProxy forwards UDP and TCP to a member. While it is partitioned, it drops all traffic.
 type partitionProxy struct {
 	tcp           *net.TCPListener
 	udp           *net.UDPConn
 	isPartitioned atomic.Bool
-	// droppedConns gets a signal for each connection that arrives while the proxy is cut.
+	// droppedConns gets a signal for each connection that arrives while the proxy is partitioned.
 	droppedConns chan struct{}
 }
 

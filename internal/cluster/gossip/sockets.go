@@ -24,7 +24,7 @@ const (
 	udpReadBufferBytes = 2 << 20
 )
 
-// BindSockets opens the ports at c.Bind.
+// BindSockets binds the sockets to c.BindAddress.
 func BindSockets(ctx context.Context, c Config) (*Sockets, error) {
 	bind, _, err := c.resolveAddresses(ctx)
 	if err != nil {
@@ -35,27 +35,31 @@ func BindSockets(ctx context.Context, c Config) (*Sockets, error) {
 
 // bindTCPAndUDP binds a TCP and a UDP socket to an address. The zero Addr stands for all addresses.
 func bindTCPAndUDP(address netip.AddrPort) (_ *Sockets, err error) {
-	host := ""
-	ip := net.IP(address.Addr().AsSlice())
-	tries := 1
-	if address.Addr().IsValid() {
-		host = address.Addr().String()
-	}
+	// If the kernel chooses the TCP port, the same number may be taken for UDP. Another attempt then gets another port.
+	attempts := 1
 	if address.Port() == 0 {
-		tries = maxBindAttempts
+		attempts = maxBindAttempts
 	}
-	for range tries {
+
+	ip := net.IP(address.Addr().AsSlice())
+	for range attempts {
 		sockets := &Sockets{}
 		sockets.tcp, err = net.ListenTCP("tcp", &net.TCPAddr{IP: ip, Port: int(address.Port())})
 		if err != nil {
 			break
 		}
 		sockets.udp, err = net.ListenUDP("udp", &net.UDPAddr{IP: ip, Port: int(sockets.port())})
-		if err == nil {
-			_ = sockets.udp.SetReadBuffer(udpReadBufferBytes)
-			return sockets, nil
+		if err != nil {
+			sockets.tcp.Close()
+			continue
 		}
-		sockets.tcp.Close()
+		_ = sockets.udp.SetReadBuffer(udpReadBufferBytes)
+		return sockets, nil
+	}
+
+	host := ""
+	if address.Addr().IsValid() {
+		host = address.Addr().String()
 	}
 	return nil, fmt.Errorf("gossip on %s: %w", net.JoinHostPort(host, strconv.Itoa(int(address.Port()))), err)
 }
@@ -69,7 +73,7 @@ func (s *Sockets) DuplicateFiles() ([]*os.File, error) {
 	return []*os.File{tcp, udp}, errors.Join(tcpErr, udpErr)
 }
 
-// SocketsFromFiles rebuilds a Ports from the files that Sockets.DuplicateFiles returned, and closes these files.
+// SocketsFromFiles rebuilds Sockets from the files that Sockets.DuplicateFiles returned, and closes these files.
 func SocketsFromFiles(files []*os.File) (*Sockets, error) {
 	defer files[0].Close()
 	defer files[1].Close()
@@ -78,7 +82,7 @@ func SocketsFromFiles(files []*os.File) (*Sockets, error) {
 	if err := errors.Join(tcpErr, udpErr); err != nil {
 		return nil, fmt.Errorf("take over the gossip ports: %w", err)
 	}
-	return &Sockets{tcp.(*net.TCPListener), udp.(*net.UDPConn)}, nil
+	return &Sockets{tcp: tcp.(*net.TCPListener), udp: udp.(*net.UDPConn)}, nil
 }
 
 // Close closes the sockets. Calling it more than once is safe.

@@ -18,12 +18,13 @@ type timingProfile struct {
 	rejoinInterval time.Duration
 }
 
-// selectTimingProfile returns the named profile. An empty name selects "local" if the advertised address is loopback, and
-// "lan" otherwise.
+// selectTimingProfile returns the named profile. An empty name selects "local" if the advertised address is loopback,
+// and "lan" otherwise.
 func selectTimingProfile(name string, advertised net.IP) (timingProfile, error) {
 	if name == "" && advertised.IsLoopback() {
 		name = "local"
 	}
+
 	switch name {
 	case "local":
 		return localTimingProfile(), nil
@@ -32,13 +33,14 @@ func selectTimingProfile(name string, advertised net.IP) (timingProfile, error) 
 		lan.TCPTimeout = 3 * time.Second
 		return timingProfile{memberlistConfig: lan, maxJoinBackoff: time.Second, rejoinInterval: 15 * time.Second}, nil
 	case "wan":
-		return timingProfile{memberlistConfig: memberlist.DefaultWANConfig(), maxJoinBackoff: 3 * time.Second, rejoinInterval: time.Minute}, nil
+		wan := memberlist.DefaultWANConfig()
+		return timingProfile{memberlistConfig: wan, maxJoinBackoff: 3 * time.Second, rejoinInterval: time.Minute}, nil
 	}
 	return timingProfile{}, fmt.Errorf("gossip profile %q: it is lan, wan or local", name)
 }
 
-// localTimingProfile returns the profile for a cluster on one machine. Packets take microseconds there, so a member is slow
-// only if it is starved of CPU. A suspect member is declared dead without waiting for other members to confirm the
+// localTimingProfile returns the profile for a cluster on one machine. Packets take microseconds there, so a member is
+// slow only if it is starved of CPU. A suspect member is declared dead without waiting for other members to confirm the
 // suspicion.
 //
 // Every probe and every round of gossip wakes an idle process, so they are no more frequent than necessary. A killed

@@ -15,7 +15,10 @@ import (
 	"github.com/millrace/millrace/internal/base/sameuser"
 )
 
-// transport is memberlist's access to the network. Unlike memberlist's default transport, it uses ports that are
+// maxPacketBytes is large enough for any UDP packet.
+const maxPacketBytes = 64 << 10
+
+// transport is memberlist's access to the network. Unlike memberlist's default transport, it uses sockets that are
 // already open, limits incoming connections, and closes outgoing connections when ctx ends.
 type transport struct {
 	sockets         *Sockets
@@ -28,7 +31,7 @@ type transport struct {
 	receivers     sync.WaitGroup
 }
 
-// newTransport starts to receive on the ports.
+// newTransport starts to receive on the sockets.
 func newTransport(ctx context.Context, sockets *Sockets, sameUser bool, log *slog.Logger) *transport {
 	receiveCtx, stop := context.WithCancel(context.Background())
 	t := &transport{
@@ -39,12 +42,13 @@ func newTransport(ctx context.Context, sockets *Sockets, sameUser bool, log *slo
 		incomingStreams: make(chan net.Conn),
 		stopReceivers:   stop,
 	}
+
 	t.receivers.Go(func() { t.receivePackets(receiveCtx.Done()) })
 	t.receivers.Go(func() { t.acceptStreams(receiveCtx.Done(), log) })
 	return t
 }
 
-// Shutdown closes the ports.
+// Shutdown closes the sockets, and waits for the goroutines that receive from them.
 func (t *transport) Shutdown() error {
 	t.stopReceivers()
 	t.sockets.Close()
@@ -58,8 +62,8 @@ func (t *transport) FinalAdvertiseAddr(host string, port int) (net.IP, int, erro
 	if ip == nil {
 		return nil, 0, &net.AddrError{Err: "not an address that can be advertised", Addr: host}
 	}
-	if short := ip.To4(); short != nil {
-		ip = short
+	if ipv4 := ip.To4(); ipv4 != nil {
+		ip = ipv4
 	}
 	return ip, port, nil
 }
@@ -67,8 +71,9 @@ func (t *transport) FinalAdvertiseAddr(host string, port int) (net.IP, int, erro
 // PacketCh delivers incoming packets to memberlist.
 func (t *transport) PacketCh() <-chan *memberlist.Packet { return t.incomingPackets }
 
+// receivePackets passes packets to memberlist until the socket or stop is closed.
 func (t *transport) receivePackets(stop <-chan struct{}) {
-	buffer := make([]byte, 1<<16) // holds any UDP packet
+	buffer := make([]byte, maxPacketBytes)
 	for {
 		n, from, err := t.sockets.udp.ReadFrom(buffer)
 		if errors.Is(err, net.ErrClosed) {
@@ -77,6 +82,7 @@ func (t *transport) receivePackets(stop <-chan struct{}) {
 		if err != nil || n == 0 {
 			continue
 		}
+
 		select {
 		case t.incomingPackets <- &memberlist.Packet{Buf: bytes.Clone(buffer[:n]), From: from, Timestamp: time.Now()}:
 		case <-stop:
@@ -88,9 +94,10 @@ func (t *transport) receivePackets(stop <-chan struct{}) {
 // WriteTo sends a packet, and returns the time at which it was sent.
 func (t *transport) WriteTo(packet []byte, address string) (time.Time, error) {
 	to, err := net.ResolveUDPAddr("udp", address)
-	if err == nil {
-		_, err = t.sockets.udp.WriteTo(packet, to)
+	if err != nil {
+		return time.Now(), err
 	}
+	_, err = t.sockets.udp.WriteTo(packet, to)
 	return time.Now(), err
 }
 
@@ -112,13 +119,16 @@ func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Durati
 	if err != nil {
 		return nil, err
 	}
+
 	if t.requireSameUser {
 		if err := sameuser.CheckServer(ctx, c); err != nil {
 			c.Close()
 			return nil, fmt.Errorf("%w; %s", err, differentUserAdvice)
 		}
 	}
-	return &outgoingConn{Conn: c, cancelAutoClose: context.AfterFunc(t.ctx, func() { c.Close() })}, nil
+
+	cancelAutoClose := context.AfterFunc(t.ctx, func() { c.Close() })
+	return &outgoingConn{Conn: c, cancelAutoClose: cancelAutoClose}, nil
 }
 
 // outgoingConn is a connection that is closed when the transport's context ends.

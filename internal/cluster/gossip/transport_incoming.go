@@ -10,8 +10,10 @@ import (
 	"github.com/millrace/millrace/internal/base/sameuser"
 )
 
-// memberlist buffers a whole message before it checks the key. These limits bound the memory
-// that callers without the key can take.
+// Memberlist buffers a whole message before it checks the key, so even a caller without the key can consume memory.
+// These limits bound that memory. Every connection counts toward maxIncomingStreams, and one that has sent more than
+// maxSmallStreamBytes also counts toward maxLargeStreams. When either is exceeded, the host with the most
+// connections loses its oldest one.
 const (
 	maxIncomingStreams  = 256      // incoming TCP connections at a time
 	maxSmallStreamBytes = 32 << 10 // enough for a join, or for a member list with about 150 entries
@@ -29,9 +31,11 @@ const acceptRetryDelay = 100 * time.Millisecond
 
 // acceptStreams passes connections to memberlist until stop is closed.
 func (t *transport) acceptStreams(stop <-chan struct{}, log *slog.Logger) {
-	all := connlimit.NewPool(min(maxIncomingStreams, connlimit.MaxFiles()/8), log, "too many gossip connections: the host with the most loses its oldest")
-	large := connlimit.NewPool(maxLargeStreams, log, "too many large gossip messages: the host with the most loses its oldest")
-	var refusals connlimit.LogLimit
+	maxStreams := min(maxIncomingStreams, connlimit.MaxFiles()/8) // leave most file descriptors for other uses
+	allStreams := connlimit.NewPool(maxStreams, log, "too many gossip connections: the host with the most loses its oldest")
+	largeStreams := connlimit.NewPool(maxLargeStreams, log, "too many large gossip messages: the host with the most loses its oldest")
+	var refusalLogLimit connlimit.LogLimit
+
 	for {
 		c, err := t.sockets.tcp.Accept()
 		if err != nil {
@@ -42,11 +46,17 @@ func (t *transport) acceptStreams(stop <-chan struct{}, log *slog.Logger) {
 				return
 			}
 		}
-		if t.requireSameUser && !verifySameUser(c, log, &refusals) {
-			c.Close()
-			continue
+
+		if t.requireSameUser {
+			if err := sameuser.Check(c); err != nil {
+				logRefusal(err, log, &refusalLogLimit)
+				c.Close()
+				continue
+			}
 		}
-		in := &incomingConn{Conn: c, largeStreamPool: large, releaseFuncs: []func(){all.Add(c)}}
+
+		release := allStreams.Add(c)
+		in := &incomingConn{Conn: c, largeStreamPool: largeStreams, releaseFuncs: []func(){release}}
 		select {
 		case t.incomingStreams <- in:
 		case <-t.ctx.Done():
@@ -57,25 +67,24 @@ func (t *transport) acceptStreams(stop <-chan struct{}, log *slog.Logger) {
 	}
 }
 
-// verifySameUser reports whether an accepted connection comes from the same Unix user. A rejection is logged only if
-// the connection is known to come from another user. The coordinator's probes would otherwise fill the log: they
-// close their connection at once, so their user can't be determined.
-func verifySameUser(c net.Conn, log *slog.Logger, limit *connlimit.LogLimit) bool {
-	err := sameuser.Check(c)
-	if errors.Is(err, sameuser.ErrOther) {
-		if _, ok := limit.Allow(differentUserAdvice, time.Now()); ok {
-			log.Warn("gossip refused: "+differentUserAdvice, "error", err)
-		}
+// logRefusal logs why a connection was refused, but only if it is known to come from another Unix user. The
+// coordinator's probes would otherwise fill the log: they close their connection at once, so their user can't be
+// determined.
+func logRefusal(err error, log *slog.Logger, limit *connlimit.LogLimit) {
+	if !errors.Is(err, sameuser.ErrOther) {
+		return
 	}
-	return err == nil
+	if _, ok := limit.Allow(differentUserAdvice, time.Now()); ok {
+		log.Warn("gossip refused: "+differentUserAdvice, "error", err)
+	}
 }
 
 // incomingConn is an accepted connection. A single goroutine in memberlist reads from it and closes it.
 type incomingConn struct {
 	net.Conn
 	largeStreamPool *connlimit.Pool
-	bytesRead       int // the number of bytes read so far
-	releaseFuncs    []func()
+	bytesRead       int
+	releaseFuncs    []func() // each removes the connection from one pool
 }
 
 // Read enforces the size limits.
@@ -83,8 +92,11 @@ func (c *incomingConn) Read(p []byte) (int, error) {
 	if c.bytesRead >= maxStreamBytes {
 		return 0, errStreamTooLarge
 	}
-	n, err := c.Conn.Read(p[:min(len(p), maxStreamBytes-c.bytesRead)])
-	if c.bytesRead <= maxSmallStreamBytes && c.bytesRead+n > maxSmallStreamBytes {
+
+	allowed := min(len(p), maxStreamBytes-c.bytesRead)
+	n, err := c.Conn.Read(p[:allowed])
+	becameLarge := c.bytesRead <= maxSmallStreamBytes && c.bytesRead+n > maxSmallStreamBytes
+	if becameLarge {
 		c.releaseFuncs = append(c.releaseFuncs, c.largeStreamPool.Add(c.Conn))
 	}
 	c.bytesRead += n

@@ -10,22 +10,25 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// failoverReader reads an object that has a shuffle server.
+// failoverReader reads an output that may exist in three places: on the worker that produced it, on that worker's
+// partner, and in the store, if it has been migrated or repaired. When a source fails, the reader continues at the
+// same offset in the next one, so its caller sees one uninterrupted stream. The store is the last resort.
 type failoverReader struct {
-	attemptStore           *AttemptStore
-	ctx                    context.Context
-	object                 string
-	sourceWorker           string // the other worker from which the bytes come; empty for this worker's disk or the store
-	offset, remainingBytes int64  // the next byte, and the bytes still wanted (negative: all)
-	source                 io.ReadCloser
-	untriedServers         []*workpb.ShuffleServer
-	isReadingStore         bool
+	attemptStore   *AttemptStore
+	ctx            context.Context
+	object         string
+	sourceWorker   string // the other worker from which the bytes come; empty for this worker's disk or the store
+	offset         int64  // of the next byte
+	remainingBytes int64  // negative if the read continues to the end of the object
+	source         io.ReadCloser
+	untriedServers []*workpb.ShuffleServer
+	isReadingStore bool
 }
 
 func (r *failoverReader) Read(into []byte) (int, error) {
-	end := r.attemptStore.peerWaits.beginWait(r.sourceWorker)
+	endWait := r.attemptStore.peerWaits.beginWait(r.sourceWorker)
 	n, err := r.source.Read(into)
-	end()
+	endWait()
 	r.offset += int64(n)
 	if r.remainingBytes >= 0 {
 		r.remainingBytes -= int64(n)
@@ -33,8 +36,13 @@ func (r *failoverReader) Read(into []byte) (int, error) {
 	if err == nil || err == io.EOF || r.isReadingStore {
 		return n, err
 	}
-	if err := r.openNextSource(err); err != nil || n > 0 {
+
+	// The source has failed, and there is another one to try.
+	if err := r.openNextSource(err); err != nil {
 		return n, err
+	}
+	if n > 0 {
+		return n, nil
 	}
 	return r.Read(into)
 }
@@ -51,9 +59,10 @@ func (r *failoverReader) openNextSource(cause error) error {
 			r.sourceWorker = server.GetWorker()
 			open = a.peers[peerKeyForReads(server)].openRange
 		}
-		end := a.peerWaits.beginWait(r.sourceWorker)
+
+		endWait := a.peerWaits.beginWait(r.sourceWorker)
 		source, err := open(r.ctx, r.object, r.offset, r.remainingBytes)
-		end()
+		endWait()
 		if err == nil {
 			r.replaceSource(source)
 			return nil
@@ -61,6 +70,7 @@ func (r *failoverReader) openNextSource(cause error) error {
 		cause = err
 	}
 
+	// No worker can serve the output, but one of them may have uploaded it.
 	if err := r.ctx.Err(); err != nil {
 		return err
 	}
@@ -75,6 +85,7 @@ func (r *failoverReader) openNextSource(cause error) error {
 	if err != nil {
 		return err
 	}
+
 	r.replaceSource(stored)
 	r.isReadingStore = true
 	r.sourceWorker = ""

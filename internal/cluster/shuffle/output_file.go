@@ -15,6 +15,13 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
+// This file manages the outputs on the worker's disk, both its own and the copies that it keeps as a partner:
+//
+//  1. createFile registers an incomplete file, which readers can't see yet.
+//  2. The fileWriter appends to it, and reserves disk space for each chunk first.
+//  3. commitFile marks the file as complete, after which openLocalRange serves it.
+//  4. DropOutputs deletes it. This can happen at any time, so steps 2 and 3 check that the file is still registered.
+
 // outputFile is an output on the worker's disk.
 type outputFile struct {
 	objectName    string
@@ -23,11 +30,11 @@ type outputFile struct {
 	path          string
 	sizeBytes     int64
 	isComplete    bool
-	checksum      uint32
+	checksum      uint32 // the CRC-32 of the content, verified before an upload
 	// lifetime ends when the file is dropped.
 	lifetime    context.Context
 	endLifetime context.CancelFunc
-	uploadMu    sync.Mutex
+	uploadMu    sync.Mutex // serializes the uploads of this file
 }
 
 var errCannotKeepLocally = errors.New("the worker can't keep this output on its disk")
@@ -40,15 +47,23 @@ type fileWriter struct {
 }
 
 // createFile adds an unfinished file, and opens the port for other workers if necessary. The caller must close the
-// writer's disk file, and either keep or drop the output.
+// writer's disk file, and either commit or drop the output.
 func (s *Server) createFile(f *outputFile) (*fileWriter, error) {
 	defer s.config.OnLocalOutputsChanged()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	isExpected := s.filesByObject[f.objectName] == nil && (!f.isPartnerCopy || s.jobsAcceptingCopies[output.JobOf(f.objectName)])
-	if !isExpected || time.Now().Before(s.cooldownEndsAt) || !s.mayKeepLocally(f.objectName) {
+
+	jobID := output.JobOf(f.objectName)
+	isDuplicate := s.filesByObject[f.objectName] != nil
+	isUnwantedCopy := f.isPartnerCopy && !s.jobsAcceptingCopies[jobID]
+	refusesNewOutputs := s.draining || time.Now().Before(s.cooldownEndsAt)
+	if isDuplicate || isUnwantedCopy || refusesNewOutputs {
 		return nil, errCannotKeepLocally
 	}
+	if job := s.getOrCreateJob(jobID); job.isMigrated {
+		return nil, errCannotKeepLocally
+	}
+
 	s.ensurePortOpen()
 	if s.port == nil {
 		return nil, errCannotKeepLocally
@@ -62,7 +77,7 @@ func (s *Server) createFile(f *outputFile) (*fileWriter, error) {
 	f.path = disk.Name()
 	f.lifetime, f.endLifetime = context.WithCancel(context.Background())
 	s.filesByObject[f.objectName] = f
-	return &fileWriter{s, f, disk}, nil
+	return &fileWriter{server: s, file: f, diskFile: disk}, nil
 }
 
 func (w *fileWriter) appendChunk(data []byte) error {
@@ -74,27 +89,30 @@ func (w *fileWriter) appendChunk(data []byte) error {
 	return err
 }
 
-// copyUntilDiskFull copies content to the file, and reports its growing size. If it runs out of disk space, it also returns a
-// reader for the unwritten content.
+// copyUntilDiskFull copies content to the file, and reports its growing size. If it runs out of disk space, it also
+// returns a reader for the unwritten content.
 func (w *fileWriter) copyUntilDiskFull(content io.Reader, onGrowth func(size int64)) (written int64, unwritten io.Reader, _ error) {
 	buffer := make([]byte, output.FlushBytes)
 	for {
-		n, err := content.Read(buffer)
-		if err != nil && err != io.EOF {
-			return written, nil, err
+		n, readErr := content.Read(buffer)
+		if readErr != nil && readErr != io.EOF {
+			return written, nil, readErr
 		}
-		if appendErr := w.appendChunk(buffer[:n]); appendErr != nil {
-			return written, io.MultiReader(bytes.NewReader(buffer[:n]), content), nil
+
+		chunk := buffer[:n]
+		if err := w.appendChunk(chunk); err != nil { // not a failure, because the caller can still use the store
+			return written, io.MultiReader(bytes.NewReader(chunk), content), nil
 		}
 		written += int64(n)
 		onGrowth(written)
-		if err == io.EOF {
+		if readErr == io.EOF {
 			return written, nil, nil
 		}
 	}
 }
 
-// reserveDiskSpace adds n bytes to a file's size, unless the file was dropped or all files together would exceed the limit.
+// reserveDiskSpace adds n bytes to a file's size, unless the file was dropped or all files together would exceed the
+// limit.
 func (s *Server) reserveDiskSpace(f *outputFile, n int) error {
 	limit := min(s.config.MaxDiskBytes, s.config.FreeDiskBytes())
 	s.mu.Lock()
@@ -107,11 +125,15 @@ func (s *Server) reserveDiskSpace(f *outputFile, n int) error {
 	return nil
 }
 
-// commitFile makes a finished file available to readers, unless it was dropped or a migration began while it was written.
+// commitFile makes a finished file available to readers, unless it was dropped or a migration began while it was
+// written.
 func (s *Server) commitFile(f *outputFile) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.filesByObject[f.objectName] != f || !s.mayKeepLocally(f.objectName) {
+	if s.filesByObject[f.objectName] != f || s.draining {
+		return errCannotKeepLocally
+	}
+	if job := s.getOrCreateJob(output.JobOf(f.objectName)); job.isMigrated {
 		return errCannotKeepLocally
 	}
 	f.isComplete = true
@@ -138,6 +160,7 @@ func (s *Server) openLocalRange(_ context.Context, object string, offset, length
 	if err != nil {
 		return nil, errors.Join(store.ErrMissing, err)
 	}
+
 	if length < 0 {
 		length = f.sizeBytes
 	}
@@ -161,6 +184,7 @@ func (s *Server) DropOutputs(objects ...string) {
 	}
 	s.closePortIfIdle()
 	s.mu.Unlock()
+
 	for _, path := range paths {
 		_ = os.Remove(path) // if this fails, the file is removed with the worker's folder
 	}
@@ -169,10 +193,13 @@ func (s *Server) DropOutputs(objects ...string) {
 	}
 }
 
-// listCompleteFiles returns the finished files of a job, or of all jobs if the number is 0. The caller holds the mutex.
+// allJobs is the job ID with which listCompleteFiles selects every job.
+const allJobs = 0
+
+// listCompleteFiles returns the finished files of a job, or of allJobs. The caller holds the mutex.
 func (s *Server) listCompleteFiles(jobID uint64) (list []*outputFile) {
 	for object, f := range s.filesByObject {
-		if f.isComplete && (jobID == 0 || output.JobOf(object) == jobID) {
+		if f.isComplete && (jobID == allJobs || output.JobOf(object) == jobID) {
 			list = append(list, f)
 		}
 	}

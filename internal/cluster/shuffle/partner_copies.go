@@ -17,7 +17,8 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
-// This file has both ends of an output's second copy: the producer sends it (copySender), and the partner receives it
+// An output that stays on the worker that produced it has a second copy on another worker, the partner. This file
+// contains both ends of that transfer: the producer sends the copy (copySender), and the partner receives it
 // (copyService). If either worker is lost, the other one uploads the output (Server.RepairOutputs).
 
 const (
@@ -29,7 +30,8 @@ const (
 )
 
 // copyStallTimeout is how long a partner may accept no data. Keepalive doesn't detect a stuck disk, because the partner
-// still answers pings. The timeout exceeds authorizationTimeout, so that a coordinator's outage isn't blamed on the partner.
+// still answers pings. The timeout exceeds authorizationTimeout, so that a coordinator's outage isn't blamed on the
+// partner.
 var copyStallTimeout = 30 * time.Second
 
 // copySender sends a file to the partner while the file is being written. It reads from the disk, so that a slow
@@ -37,10 +39,11 @@ var copyStallTimeout = 30 * time.Second
 type copySender struct {
 	sizeUpdates chan int64 // the file's latest size; closed only if the file is complete
 	result      chan error
-	stallTimer  *time.Timer // runs while send waits for the partner
+	stallTimer  *time.Timer // runs while streamToPartner waits for the partner
 }
 
-// startCopySender starts to send a file. If ctx ends before finish is called, the partner discards what it has received.
+// startCopySender starts to send a file. If ctx ends before finish is called, the partner discards what it has
+// received.
 func startCopySender(ctx context.Context, partner *peerConn, object string, disk io.ReaderAt) *copySender {
 	c := &copySender{sizeUpdates: make(chan int64, 1), result: make(chan error, 1)}
 	go func() {
@@ -48,6 +51,7 @@ func startCopySender(ctx context.Context, partner *peerConn, object string, disk
 		defer cancel(nil)
 		c.stallTimer = time.AfterFunc(copyStallTimeout, func() { cancel(errNoConnection) })
 		defer c.stallTimer.Stop()
+
 		err := c.streamToPartner(ctx, partner, object, disk)
 		if err != nil && ctx.Err() != nil {
 			err = context.Cause(ctx)
@@ -57,7 +61,7 @@ func startCopySender(ctx context.Context, partner *peerConn, object string, disk
 	return c
 }
 
-// notifyFileSize reports that the file has grown. It never blocks.
+// notifyFileSize reports that the file has grown. It never blocks, because it replaces an update that is still unread.
 func (c *copySender) notifyFileSize(size int64) {
 	select {
 	case <-c.sizeUpdates:
@@ -72,6 +76,7 @@ func (c *copySender) finish() error {
 	return <-c.result
 }
 
+// streamToPartner sends the file's bytes as they appear on the disk, until the file is complete.
 func (c *copySender) streamToPartner(ctx context.Context, partner *peerConn, object string, disk io.ReaderAt) error {
 	if err := partner.awaitConnection(ctx); err != nil {
 		return err
@@ -81,16 +86,18 @@ func (c *copySender) streamToPartner(ctx context.Context, partner *peerConn, obj
 		return err
 	}
 
+	// Only the first request carries the name and the lease.
 	request := &workpb.CreateObjectRequest{Name: object, Lease: remote.LeaseOf(ctx)}
 	chunk := make([]byte, copyChunkBytes)
 	var sent, size int64
 	for isGrowing := true; isGrowing; {
-		c.stallTimer.Stop()
+		c.stallTimer.Stop() // waiting for the file to grow is not the partner's fault
 		select {
 		case size, isGrowing = <-c.sizeUpdates:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
+
 		for sent < size {
 			request.Data = chunk[:min(size-sent, copyChunkBytes)]
 			if _, err := disk.ReadAt(request.Data, sent); err != nil {
@@ -98,12 +105,14 @@ func (c *copySender) streamToPartner(ctx context.Context, partner *peerConn, obj
 			}
 			c.stallTimer.Reset(copyStallTimeout)
 			if err := stream.Send(request); err != nil {
-				return errors.Join(err, stream.RecvMsg(&workpb.CreateObjectResponse{}))
+				statusErr := stream.RecvMsg(&workpb.CreateObjectResponse{}) // says why the partner has ended the call
+				return errors.Join(err, statusErr)
 			}
 			sent += int64(len(request.Data))
 			request = &workpb.CreateObjectRequest{}
 		}
 	}
+
 	c.stallTimer.Reset(copyStallTimeout)
 	_, err = stream.CloseAndRecv()
 	return err
@@ -124,6 +133,7 @@ func (s *Server) StopAcceptingCopies(jobID uint64) (objects []string) {
 	defer s.mu.Unlock()
 	delete(s.jobsAcceptingCopies, jobID)
 	s.closePortIfIdle()
+
 	for object, f := range s.filesByObject {
 		if f.isPartnerCopy && output.JobOf(object) == jobID {
 			objects = append(objects, object)
@@ -144,6 +154,7 @@ func (c copyService) CreateObject(stream workpb.StoreService_CreateObjectServer)
 	if err := identity.RequireRole(stream.Context(), identity.Worker); err != nil {
 		return err
 	}
+
 	first, err := stream.Recv()
 	if err != nil {
 		return err
@@ -163,6 +174,7 @@ func (c copyService) CreateObject(stream workpb.StoreService_CreateObjectServer)
 		return err
 	}
 	defer w.diskFile.Close()
+
 	if err := w.receiveCopy(first.GetData(), stream); err != nil {
 		s.DropOutputs(object)
 		return err
@@ -187,14 +199,15 @@ func (w *fileWriter) receiveCopy(chunk []byte, stream workpb.StoreService_Create
 	}
 }
 
-// RepairOutputs uploads outputs whose other copy is lost, and keeps serving them. It tries until each output is in the store
-// or no longer needed, or until ctx ends.
+// RepairOutputs uploads outputs whose other copy is lost, and keeps serving them. It tries until each output is in the
+// store or no longer needed, or until ctx ends.
 func (s *Server) RepairOutputs(ctx context.Context, objects []string) {
 	for {
 		err := s.tryRepairOutputs(ctx, objects)
 		if err == nil || ctx.Err() != nil {
 			return
 		}
+
 		s.config.Logger.Warn("the last copy of an output can't be uploaded to the store, and will be tried again", "error", err)
 		select {
 		case <-time.After(repairRetryDelay):
@@ -207,6 +220,7 @@ func (s *Server) RepairOutputs(ctx context.Context, objects []string) {
 func (s *Server) tryRepairOutputs(ctx context.Context, objects []string) error {
 	s.repairMu.Lock()
 	defer s.repairMu.Unlock()
+
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentUploads)
 	for _, object := range objects {

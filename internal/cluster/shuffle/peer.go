@@ -20,18 +20,29 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
+// This file contains the client side of the connections between workers. A job's attempts share one connection to
+// each peer for reads, and another for sending copies. Once a peer has proved unreachable, its connection stays marked
+// as failed, so that the stage's other attempts fall back immediately instead of each waiting for a timeout. Only a
+// later stage dials again.
+
 const (
 	// connectTimeout is the timeout for connecting. It limits how long a firewall that drops packets can delay a
 	// job.
 	connectTimeout = 5 * time.Second
 	// A shuffle server gets a ping if no byte has arrived from it for keepaliveInterval. If nothing arrives for another
 	// keepaliveTimeout, the shuffle server counts as frozen.
-	keepaliveInterval, keepaliveTimeout = 10 * time.Second, 10 * time.Second
+	keepaliveInterval = 10 * time.Second
+	keepaliveTimeout  = 10 * time.Second
 )
 
-// reconnectBackoff replaces gRPC's default backoff, which grows to two minutes. The first retry is quick, because a partner
-// may open its port a moment after the producer has received its lease.
+// reconnectBackoff replaces gRPC's default backoff, which grows to two minutes. The first retry is quick, because a
+// partner may open its port a moment after the producer has received its lease.
 var reconnectBackoff = backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: connectTimeout}
+
+var (
+	errNoConnection      = errors.New("the worker's port can't be reached")
+	errPeerFailedEarlier = errors.New("an earlier call has failed")
+)
 
 // peerConn is a job's connection to another shuffle server.
 type peerConn struct {
@@ -59,19 +70,24 @@ func peerKeyForReads(from *workpb.ShuffleServer) peerKey {
 func (s *Server) getOrDialPeer(jobID uint64, key peerKey, requiredFacts uint64) *peerConn {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	peers := s.getOrCreateJob(jobID).peers
 	if old := peers[key]; old != nil {
-		if requiredFacts <= old.leaseRequiredFacts || !old.isBroken() {
+		isLaterStage := requiredFacts > old.leaseRequiredFacts
+		if !isLaterStage || !old.isBroken() {
 			return old
 		}
 		old.close()
 	}
+
 	p := &peerConn{isLoopback: identity.IsLoopbackAddress(key.address), leaseRequiredFacts: requiredFacts}
 	peers[key] = p
 	if s.config.ClientCredentials != nil {
 		// The error is ignored: p.conn then stays nil, which marks the peer as failed below.
-		p.conn, _ = grpc.NewClient("passthrough:///"+key.address, grpc.WithTransportCredentials(s.config.ClientCredentials),
-			grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
+		p.conn, _ = grpc.NewClient("passthrough:///"+key.address,
+			grpc.WithTransportCredentials(s.config.ClientCredentials),
+			grpc.WithNoProxy(),
+			grpc.WithDisableServiceConfig(),
 			grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnectBackoff, MinConnectTimeout: connectTimeout}),
 			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveInterval, Timeout: keepaliveTimeout}))
 	}
@@ -88,8 +104,8 @@ func (p *peerConn) close() {
 	}
 }
 
-// probeUnreachable reports whether the shuffle server can't be reached. If a connection attempt is in progress, it waits for
-// the result.
+// probeUnreachable reports whether the shuffle server can't be reached. If a connection attempt is in progress, it
+// waits for the result.
 func (p *peerConn) probeUnreachable(ctx context.Context) bool {
 	if !p.hasFailed.Load() {
 		p.conn.WaitForStateChange(ctx, connectivity.Connecting)
@@ -107,14 +123,13 @@ func (p *peerConn) hasFailedToConnect() bool {
 	return p.conn != nil && p.hasFailed.Load() && p.conn.GetState() == connectivity.TransientFailure
 }
 
-var errNoConnection = errors.New("the worker's port can't be reached")
-
 // awaitConnection waits until the connection is ready, or marks the peer as failed.
 func (p *peerConn) awaitConnection(ctx context.Context) error {
 	if p.conn == nil {
 		return errNoConnection
 	}
-	limited, cancel := context.WithTimeout(ctx, connectTimeout)
+
+	connectCtx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	for state := p.conn.GetState(); state != connectivity.Ready; state = p.conn.GetState() {
 		if state == connectivity.Shutdown { // a later stage has replaced the connection
@@ -123,12 +138,13 @@ func (p *peerConn) awaitConnection(ctx context.Context) error {
 		if p.hasFailed.Load() {
 			return errNoConnection
 		}
+
 		p.conn.Connect()
-		hasChanged := p.conn.WaitForStateChange(limited, state)
+		hasChanged := p.conn.WaitForStateChange(connectCtx, state)
 		if err := ctx.Err(); err != nil {
 			return err
 		}
-		if !hasChanged {
+		if !hasChanged { // connectTimeout has expired
 			p.hasFailed.Store(true)
 			return errNoConnection
 		}
@@ -138,16 +154,18 @@ func (p *peerConn) awaitConnection(ctx context.Context) error {
 
 // isConnectionError reports whether an error comes from the connection, rather than from the worker at its other end.
 func (p *peerConn) isConnectionError(err error) bool {
-	return errors.Is(err, errNoConnection) || status.Code(err) == codes.Unavailable && p.conn.GetState() != connectivity.Ready
+	if errors.Is(err, errNoConnection) {
+		return true
+	}
+	return status.Code(err) == codes.Unavailable && p.conn.GetState() != connectivity.Ready
 }
-
-var errPeerFailedEarlier = errors.New("an earlier call has failed")
 
 // openRange reads a range of an output, like store.Store's Read. It doesn't retry.
 func (p *peerConn) openRange(ctx context.Context, object string, offset, length int64) (io.ReadCloser, error) {
 	if p.hasFailed.Load() {
 		return nil, errPeerFailedEarlier
 	}
+
 	request := &workpb.ReadObjectRequest{Name: object, Offset: offset, Lease: remote.LeaseOf(ctx)}
 	if length >= 0 {
 		request.Length = &length
@@ -156,6 +174,7 @@ func (p *peerConn) openRange(ctx context.Context, object string, offset, length 
 		// Use a throwaway meter, so that a read from the same machine isn't counted as waiting for the network.
 		ctx = linkwait.With(ctx, new(linkwait.Meter))
 	}
+
 	d := &objectDownload{peer: p}
 	d.ctx, d.cancel = context.WithCancel(ctx)
 	defer linkwait.On(ctx, linkwait.Worker)()
@@ -190,8 +209,8 @@ func (d *objectDownload) Read(into []byte) (int, error) {
 	return n, nil
 }
 
-// recordError marks the shuffle server as failed if err shows that it is unreachable, so that later reads don't wait for it
-// again. It returns err.
+// recordError marks the shuffle server as failed if err shows that it is unreachable, so that later reads don't wait
+// for it again. It returns err.
 func (d *objectDownload) recordError(err error) error {
 	if status.Code(err) == codes.Unavailable && d.ctx.Err() == nil {
 		d.peer.hasFailed.Store(true)

@@ -5,13 +5,13 @@ import (
 	"time"
 )
 
-// peerWaitTracker measures how long an attempt's reads wait for each other worker. Reads that wait at the same time share that
-// time equally. So if the reader's own link is the limit, no shuffle server stands out.
+// peerWaitTracker measures how long an attempt's reads wait for each other worker. Reads that wait at the same time
+// share that time equally. So if the reader's own link is the limit, no shuffle server stands out.
 type peerWaitTracker struct {
 	mu                   sync.Mutex
 	waitingReadsByWorker map[string]int // the reads that are waiting, by worker
 	waitTimeByWorker     map[string]time.Duration
-	updatedAt            time.Time // when the field each was last updated
+	updatedAt            time.Time // when waitTimeByWorker was last updated
 }
 
 // beginWait records that a read waits for a worker, until end is called. It ignores an empty name.
@@ -30,29 +30,33 @@ func (w *peerWaitTracker) adjustWaitingReads(worker string, delta int) {
 		w.waitingReadsByWorker = map[string]int{}
 		w.waitTimeByWorker = map[string]time.Duration{}
 	}
+
+	// Divide the time since the last update equally among the workers that were being waited for.
 	now := time.Now()
 	for name := range w.waitingReadsByWorker {
 		w.waitTimeByWorker[name] += now.Sub(w.updatedAt) / time.Duration(len(w.waitingReadsByWorker))
 	}
 	w.updatedAt = now
+
 	w.waitingReadsByWorker[worker] += delta
 	if w.waitingReadsByWorker[worker] == 0 {
 		delete(w.waitingReadsByWorker, worker)
 	}
 }
 
-// SlowestPeer returns the worker for which the attempt's reads have waited longest, and its share of their waits for all
-// workers. The name is empty if no read has waited.
+// SlowestPeer returns the worker for which the attempt's reads have waited longest, and its share of their waits for
+// all workers. The name is empty if no read has waited.
 func (a *AttemptStore) SlowestPeer() (worker string, share float64) {
 	a.peerWaits.mu.Lock()
 	defer a.peerWaits.mu.Unlock()
-	var longest, all time.Duration
+
+	var longest, total time.Duration
 	for name, waited := range a.peerWaits.waitTimeByWorker {
-		all += waited
+		total += waited
 		if waited > longest {
 			worker = name
 			longest = waited
 		}
 	}
-	return worker, float64(longest) / float64(max(all, 1))
+	return worker, float64(longest) / float64(max(total, 1))
 }

@@ -20,23 +20,27 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
+// This file contains the gRPC server through which other workers read this worker's outputs and send it copies. The
+// port is open only while the worker has outputs or accepts copies. A caller must be a worker with a lease for the
+// output's job, which the coordinator verifies (see authorizeRead).
+
 const (
 	maxPendingHandshakes = 1_024
 	// maxStreamsPerConn limits the open reads or copies of one connection. Further calls wait on the caller's side.
 	maxStreamsPerConn = 64
 	// maxRequestBytes leaves room for an object's name, a lease and a chunk of a copy.
 	maxRequestBytes = 16<<10 + copyChunkBytes
-	// authorizationCacheTTL is how long the coordinator's permission for a reader is cached. A ban can take this long to have
-	// an effect.
+	// authorizationCacheTTL is how long the coordinator's permission for a reader is cached. A ban can take this long
+	// to have an effect.
 	authorizationCacheTTL = time.Minute
 )
 
 // maxCachedAuthorizations limits how many reader permissions are cached per job.
 const maxCachedAuthorizations = 10_000
 
-// authorizationTimeout is how long a shuffle server waits for the coordinator to authorize a reader. It is long enough for a
-// failover. The limit is needed because readers wait indefinitely while the shuffle server answers their pings. Tests
-// shorten it.
+// authorizationTimeout is how long a shuffle server waits for the coordinator to authorize a reader. It is long enough
+// for a failover. The limit is needed because readers wait indefinitely while the shuffle server answers their pings.
+// Tests shorten it.
 var authorizationTimeout = 20 * time.Second
 
 // peerPort serves the outputs to other workers.
@@ -45,9 +49,11 @@ type peerPort struct {
 	server   *grpc.Server
 }
 
-const portUnavailableWarning = "exchanges go through the coordinator, because the port for other workers can't be opened: check --exchange-port"
+const portUnavailableWarning = "exchanges go through the coordinator, because the port for other workers can't be opened: " +
+	"check --exchange-port"
 
-// ensurePortOpen opens the port if it is closed. If that fails, the worker pauses. The caller holds the mutex.
+// ensurePortOpen opens the port if it is closed. If that fails, a cooldown begins (see localOutputCooldown). The caller
+// holds the mutex.
 func (s *Server) ensurePortOpen() {
 	if s.port != nil || s.AdvertisedAddress() == "" {
 		return
@@ -62,7 +68,8 @@ func (s *Server) ensurePortOpen() {
 
 // closePortIfIdle closes the port if no other worker needs it. The caller holds the mutex.
 func (s *Server) closePortIfIdle() {
-	if len(s.filesByObject)+len(s.jobsAcceptingCopies) == 0 && s.port != nil {
+	isIdle := len(s.filesByObject) == 0 && len(s.jobsAcceptingCopies) == 0
+	if isIdle && s.port != nil {
 		s.port.close()
 		s.port = nil
 	}
@@ -73,19 +80,28 @@ func (s *Server) openPort() (*peerPort, error) {
 	if err != nil {
 		return nil, err
 	}
-	files := connlimit.MaxFiles()
-	limited := connlimit.Listen(listener, min(files/8, maxPendingHandshakes), files/4, s.config.Logger)
-	p := &peerPort{
-		listener: listener,
-		server: grpc.NewServer(grpc.Creds(s.config.ServerCredentials), grpc.StatsHandler(connLimitHandler{limited, files / 4}),
-			grpc.MaxConcurrentStreams(maxStreamsPerConn), grpc.MaxRecvMsgSize(maxRequestBytes),
-			grpc.StaticStreamWindowSize(copyWindowBytes), grpc.StaticConnWindowSize(4*copyWindowBytes),
-			grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: keepaliveInterval / 2})),
-	}
+
+	// Other workers may use only a fraction of the process's file descriptors.
+	maxFiles := connlimit.MaxFiles()
+	maxHandshakes := min(maxFiles/8, maxPendingHandshakes)
+	maxConns := maxFiles / 4
+	limited := connlimit.Listen(listener, maxHandshakes, maxConns, s.config.Logger)
+
+	server := grpc.NewServer(
+		grpc.Creds(s.config.ServerCredentials),
+		grpc.StatsHandler(connLimitHandler{listener: limited, maxConnsPerHost: maxConns}),
+		grpc.MaxConcurrentStreams(maxStreamsPerConn),
+		grpc.MaxRecvMsgSize(maxRequestBytes),
+		grpc.StaticStreamWindowSize(copyWindowBytes),
+		grpc.StaticConnWindowSize(4*copyWindowBytes),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: keepaliveInterval / 2}),
+	)
 	s.config.Logger.Info("the port for other workers is open", "address", s.AdvertisedAddress())
-	workpb.RegisterStoreServiceServer(p.server, copyService{remote.ReadServer(s.openLocalRange, s.authorizeRead), s})
-	go p.server.Serve(limited) //nolint:errcheck // readers report a port that has failed
-	return p, nil
+
+	readService := remote.ReadServer(s.openLocalRange, s.authorizeRead)
+	workpb.RegisterStoreServiceServer(server, copyService{StoreServiceServer: readService, server: s})
+	go server.Serve(limited) //nolint:errcheck // readers report a port that has failed
+	return &peerPort{listener: listener, server: server}, nil
 }
 
 // close frees the port at once. It stops the server in the background, because Stop may wait for a handshake.
@@ -94,39 +110,47 @@ func (p *peerPort) close() {
 	go p.server.Stop()
 }
 
-// authorizeRead authorizes another worker to read an output. That worker needs a lease for the output's job. permit asks
-// the coordinator and caches the answer, because only the coordinator can verify that a lease is authentic.
+// authorizeRead authorizes another worker to read an output. That worker needs a lease for the output's job. Only the
+// coordinator can verify that a lease is authentic, so authorizeRead asks it and caches the answer.
 func (s *Server) authorizeRead(ctx context.Context, _ remote.Op, object string, lease *workpb.LeaseProof) error {
 	if err := identity.RequireRole(ctx, identity.Worker); err != nil {
 		return err
 	}
+
 	caller, _ := identity.PeerFromContext(ctx)
-	reader := fmt.Sprintf("%q %v", caller.Names(), lease)
+	cacheKey := fmt.Sprintf("%q %v", caller.Names(), lease)
 	s.mu.Lock()
-	j := s.jobsByID[output.JobOf(object)]
-	isAllowed := j != nil && time.Since(j.readerAuthorizedAt[reader]) < authorizationCacheTTL
+	job := s.jobsByID[output.JobOf(object)]
+	isCached := job != nil && time.Since(job.readerAuthorizedAt[cacheKey]) < authorizationCacheTTL
 	s.mu.Unlock()
-	if isAllowed {
+	if isCached {
 		return nil
 	}
-	err := s.verifyLeaseWithCoordinator(ctx, object, lease)
-	if err == nil && j != nil {
+
+	if err := s.verifyLeaseWithCoordinator(ctx, object, lease); err != nil {
+		return err
+	}
+
+	if job != nil {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if len(j.readerAuthorizedAt) >= maxCachedAuthorizations {
-			clear(j.readerAuthorizedAt)
+		if len(job.readerAuthorizedAt) >= maxCachedAuthorizations {
+			clear(job.readerAuthorizedAt)
 		}
-		j.readerAuthorizedAt[reader] = time.Now()
+		job.readerAuthorizedAt[cacheKey] = time.Now()
 	}
-	return err
+	return nil
 }
 
-// verifyLeaseWithCoordinator asks the coordinator whether the caller has this lease, is not banned, and works on the object's job.
+// verifyLeaseWithCoordinator asks the coordinator whether the caller has this lease, is not banned, and works on the
+// object's job.
 func (s *Server) verifyLeaseWithCoordinator(ctx context.Context, object string, lease *workpb.LeaseProof) error {
 	caller, _ := identity.PeerFromContext(ctx)
 	ctx, cancel := context.WithTimeout(ctx, authorizationTimeout)
 	defer cancel()
-	err := s.config.AuthorizeReader(ctx, &workpb.CheckReaderRequest{Name: object, Lease: lease, CertificateName: caller.Name, TokenName: caller.Token})
+
+	request := &workpb.CheckReaderRequest{Name: object, Lease: lease, CertificateName: caller.Name, TokenName: caller.Token}
+	err := s.config.AuthorizeReader(ctx, request)
 	if err != nil && ctx.Err() != nil {
 		return status.Error(codes.Unavailable, "the shuffle server can't reach the coordinator")
 	}

@@ -13,15 +13,17 @@ import (
 // even the first lease of a job can name the partner's address.
 type reservedPort struct {
 	listenAddress, advertisedAddress string // as IP:PORT; empty if the worker has no port
-	// placeholderSocket is bound to the port, but doesn't listen. It keeps the kernel from assigning the number to another
-	// socket. It is nil if the user has chosen the number.
+	// placeholderSocket is bound to the port, but doesn't listen. It keeps the kernel from assigning the number to
+	// another socket. It is nil if the user has chosen the number.
 	placeholderSocket *os.File
 }
 
+// reservePort determines the worker's port and its addresses, without listening on it yet.
 func reservePort(n NetworkConfig) (reservedPort, error) {
 	if n.ListenAddress == "" {
 		return reservedPort{}, nil
 	}
+
 	local, err := net.ResolveTCPAddr("tcp", n.ListenAddress)
 	if err != nil {
 		return reservedPort{}, err
@@ -38,7 +40,9 @@ func reservePort(n NetworkConfig) (reservedPort, error) {
 			socket.Close()
 		}
 	}
-	return reservedPort{local.String(), netip.AddrPortFrom(cmp.Or(n.AdvertiseIP, host), uint16(local.Port)).String(), socket}, nil
+
+	advertised := netip.AddrPortFrom(cmp.Or(n.AdvertiseIP, host), uint16(local.Port))
+	return reservedPort{listenAddress: local.String(), advertisedAddress: advertised.String(), placeholderSocket: socket}, nil
 }
 
 // bindFreePort returns a socket that is bound to a free port, on which another socket may listen.
@@ -70,6 +74,7 @@ func bindFreePort(isIPv4 bool) (_ *os.File, port int, err error) {
 	if err := syscall.SetsockoptInt(fd, syscall.SOL_SOCKET, syscall.SO_REUSEADDR, 1); err != nil {
 		return nil, 0, err
 	}
+
 	address, err = syscall.Getsockname(fd)
 	if err != nil {
 		return nil, 0, err

@@ -11,12 +11,23 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
+// An output is the object that one attempt writes for a later stage to read. Keeping it on the workers' disks saves
+// sending it to the store and back. It then passes through these steps:
+//
+//  1. The producer, which is the worker that runs the attempt, writes the output to its own disk (AttemptStore.Create)
+//     while sending a copy to its partner (copySender). Unless both copies succeed, the output goes to the store.
+//  2. A reader fetches the output from the producer, the partner or the store, whichever works (failoverReader).
+//  3. If one copy is lost, the other is uploaded to the store as a repair (RepairOutputs). A worker that is
+//     unreachable, out of disk space or draining migrates its outputs to the store (see migration.go).
+//  4. DropOutputs or EndJob deletes the files when they are no longer needed.
+//
+// An output has the same object name on the workers as in the store, so it can move without its readers being told.
+
 const (
-	// localOutputCooldown is how long a worker stops holding outputs after it was unreachable or ran out of disk space.
+	// localOutputCooldown is how long a worker stops keeping outputs after it was unreachable or ran out of disk space.
 	// During that time, it writes them to the store.
 	localOutputCooldown = 10 * time.Minute
 	// maxConcurrentUploads is how many outputs are moved to the store at once.
@@ -35,10 +46,10 @@ type Config struct {
 	// remaining free space, because the attempts that read the outputs need room to sort them.
 	OutputDir    string
 	MaxDiskBytes int64
-	// FreeDiskBytes returns the free bytes of the folder's disk.
+	// FreeDiskBytes returns the free bytes of the disk that contains OutputDir.
 	FreeDiskBytes func() int64
-	// PrefersLocalOutputs reports whether holding outputs saves network traffic. It does if this worker reaches the store
-	// through the coordinator.
+	// PrefersLocalOutputs reports whether keeping outputs on workers saves network traffic. It does if this worker
+	// reaches the store through the coordinator.
 	PrefersLocalOutputs func() bool
 	// AuthorizeReader asks the coordinator whether a worker may read an output.
 	AuthorizeReader remote.CheckReader
@@ -51,7 +62,7 @@ type Config struct {
 type Server struct {
 	config          Config
 	portReservation reservedPort
-	repairMu        sync.Mutex // serializes the calls of Repair, to limit the concurrent uploads
+	repairMu        sync.Mutex // serializes the calls of RepairOutputs, to limit the concurrent uploads
 
 	mu                  sync.Mutex
 	filesByObject       map[string]*outputFile // by the object's name, including unfinished files
@@ -60,19 +71,25 @@ type Server struct {
 	jobsAcceptingCopies map[uint64]bool        // the jobs whose copies are accepted
 	jobsByID            map[uint64]*jobState
 	draining            bool
-	cooldownEndsAt      time.Time // no new outputs are held before this time; see localOutputCooldown
+	cooldownEndsAt      time.Time // no new outputs are kept before this time; see localOutputCooldown
 }
 
 // jobState is the shuffle server's state for one job.
 type jobState struct {
-	isMigrated         bool // Migrate was called, so the job's outputs go to the store
+	isMigrated         bool // MigrateJob was called, so the job's outputs go to the store
 	peers              map[peerKey]*peerConn
 	readerAuthorizedAt map[string]time.Time // when the coordinator allowed each reader's lease
 }
 
 // New returns a shuffle server without outputs. It opens its port only when it takes part in a shuffle.
 func New(config Config) *Server {
-	s := &Server{config: config, filesByObject: map[string]*outputFile{}, jobsByID: map[uint64]*jobState{}, jobsAcceptingCopies: map[uint64]bool{}}
+	s := &Server{
+		config:              config,
+		filesByObject:       map[string]*outputFile{},
+		jobsByID:            map[uint64]*jobState{},
+		jobsAcceptingCopies: map[uint64]bool{},
+	}
+
 	var err error
 	s.portReservation, err = reservePort(config.NetworkConfig)
 	if err != nil {
@@ -106,11 +123,6 @@ func (s *Server) HasLocalOutputs() bool {
 	return len(s.filesByObject) > 0
 }
 
-// mayKeepLocally reports whether an output may stay on this worker's disk. The caller holds the mutex.
-func (s *Server) mayKeepLocally(object string) bool {
-	return !s.draining && !s.getOrCreateJob(output.JobOf(object)).isMigrated
-}
-
 // EndJob deletes the outputs that this worker has produced for a job, and closes the job's connections. No attempt of
 // the job may be running. For the copies, see StopAcceptingCopies.
 func (s *Server) EndJob(jobID uint64) {
@@ -124,6 +136,7 @@ func (s *Server) EndJob(jobID uint64) {
 		}
 	}
 	s.mu.Unlock()
+
 	if j == nil {
 		return
 	}
@@ -140,9 +153,10 @@ func (s *Server) Close() {
 	objects := slices.Collect(maps.Keys(s.filesByObject))
 	clear(s.jobsAcceptingCopies)
 	s.mu.Unlock()
+
 	s.DropOutputs(objects...)
 	s.portReservation.placeholderSocket.Close()
-	for _, number := range jobs {
-		s.EndJob(number)
+	for _, jobID := range jobs {
+		s.EndJob(jobID)
 	}
 }

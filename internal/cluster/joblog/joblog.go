@@ -24,19 +24,28 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
+// A job's text passes through these steps:
+//
+//  1. Append adds the text to the job's buffered page.
+//  2. When the page is large enough, its timer fires or the job ends, startFlush writes the page in the background,
+//     as one object.
+//  3. If the store fails or is too slow, the page is dropped, because a program must never wait for its log.
+//     recordLostPage then marks the gap with a notice at the start of the next page.
+
 const (
 	// flushThresholdBytes is the size at which a job's buffer is flushed, in bytes.
 	flushThresholdBytes = 256 << 10
 	// maxJobLogBytes is the size at which a job's log on one worker is truncated, in bytes.
 	maxJobLogBytes = 64 << 20
-	// The flush delay is the age of the job's log divided by flushDelayAgeDivisor, and at least soonest. The
+	// The flush delay is the age of the job's log divided by flushDelayAgeDivisor, and at least minFlushDelay. The
 	// delay grows so that long jobs write few objects.
-	minFlushDelay, flushDelayAgeDivisor = time.Second, 20
+	minFlushDelay        = time.Second
+	flushDelayAgeDivisor = 20
 	// maxInFlightBytes limits how many bytes are being written to the store at once. A log page that would exceed the
 	// limit is dropped.
 	maxInFlightBytes = 16 << 20
-	// writeTimeout is the timeout of one write, and closeTimeout the timeout of Close.
-	writeTimeout, closeTimeout = 30 * time.Second, 2 * time.Second
+	writeTimeout     = 30 * time.Second // for one page
+	closeTimeout     = 2 * time.Second  // for all the writes that Close waits for
 )
 
 // lostOutputNotice is the line that marks a gap in a job's log.
@@ -65,7 +74,7 @@ type jobLog struct {
 	startedAt         time.Time
 	totalBytes        int
 	bufferedPage      *pb.LogPage
-	lastEntryText     strings.Builder // the text of the last entry in the waiting page
+	lastEntryText     strings.Builder // the text of the last entry in bufferedPage
 	bufferedBytes     int
 	pendingLossNotice *pb.LogEntry // a notice that text was lost, to put at the start of the next page
 	flushTimer        *time.Timer
@@ -91,19 +100,23 @@ func (w *Writer) AppendForwarded(job uint64, e *pb.LogEntry) {
 	w.appendEntry(&workpb.LeaseProof{Range: &pb.Range{Job: job}}, proto.CloneOf(e), []byte(e.GetText()))
 }
 
+// appendEntry buffers text under the worker, stage, batch and attempt that e specifies. It takes ownership of e.
 func (w *Writer) appendEntry(lease *workpb.LeaseProof, e *pb.LogEntry, text []byte) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	job := lease.GetRange().GetJob()
-	l := w.logsByJobID[job]
-	if w.logsByJobID == nil {
+	if isClosed := w.logsByJobID == nil; isClosed {
 		return
 	}
+
+	job := lease.GetRange().GetJob()
+	l := w.logsByJobID[job]
 	if l == nil {
 		l = &jobLog{jobID: job, startedAt: time.Now(), bufferedPage: &pb.LogPage{}}
 		w.logsByJobID[job] = l
 	}
 	l.latestLease = lease
+
+	// The text that exceeds the limit is replaced with a notice, and all later text is discarded.
 	if l.totalBytes > maxJobLogBytes {
 		return
 	}
@@ -111,6 +124,7 @@ func (w *Writer) appendEntry(lease *workpb.LeaseProof, e *pb.LogEntry, text []by
 	if l.totalBytes > maxJobLogBytes {
 		text = fmt.Appendf(nil, "millrace: log truncated: the job's programs wrote over %d MiB on this worker\n", maxJobLogBytes>>20)
 	}
+
 	e.Time = timestamppb.Now()
 	l.bufferText(e, text)
 	if l.bufferedBytes > flushThresholdBytes {
@@ -122,13 +136,15 @@ func (w *Writer) appendEntry(lease *workpb.LeaseProof, e *pb.LogEntry, text []by
 
 // scheduleFlush schedules a flush, unless one is scheduled. The caller holds mu.
 func (w *Writer) scheduleFlush(l *jobLog) {
-	if l.flushTimer == nil {
-		l.flushTimer = time.AfterFunc(max(minFlushDelay, time.Since(l.startedAt)/flushDelayAgeDivisor), func() {
-			w.mu.Lock()
-			defer w.mu.Unlock()
-			w.startFlush(l)
-		})
+	if l.flushTimer != nil {
+		return
 	}
+	delay := max(minFlushDelay, time.Since(l.startedAt)/flushDelayAgeDivisor)
+	l.flushTimer = time.AfterFunc(delay, func() {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.startFlush(l)
+	})
 }
 
 // bufferText buffers text. It extends the last entry if that belongs to the same attempt.
@@ -139,6 +155,7 @@ func (l *jobLog) bufferText(e *pb.LogEntry, text []byte) {
 		l.bufferedPage.Entries = append(entries, e)
 		l.lastEntryText.Reset()
 	}
+
 	text = bytes.ToValidUTF8(text, []byte("\uFFFD"))
 	l.bufferedBytes += len(text)
 	l.lastEntryText.Write(text)
@@ -157,6 +174,7 @@ func (w *Writer) EndJob(job uint64) (wait func()) {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	l := w.logsByJobID[job]
 	if l == nil {
 		return func() {}
@@ -173,12 +191,14 @@ func (w *Writer) Close() {
 	}
 	w.mu.Lock()
 	for job, l := range w.logsByJobID {
-		delete(w.logsByJobID, job) // remove the job first, so that w.lose doesn't schedule another flush
+		delete(w.logsByJobID, job) // remove the job first, so that recordLostPage doesn't schedule another flush
 		w.startFlush(l)
 	}
 	w.logsByJobID = nil
 	w.mu.Unlock()
-	defer time.AfterFunc(closeTimeout, w.cancelWrites).Stop()
+
+	timeout := time.AfterFunc(closeTimeout, w.cancelWrites)
+	defer timeout.Stop()
 	w.inFlightWrites.Wait()
 }
 
@@ -195,20 +215,24 @@ func (w *Writer) startFlush(l *jobLog) {
 	if len(l.bufferedPage.Entries) == 0 {
 		return
 	}
+
 	page, err := proto.Marshal(l.bufferedPage)
 	first := l.bufferedPage.Entries[0]
 	hasText := l.bufferedBytes > 0
 	l.bufferedPage = &pb.LogPage{}
 	l.bufferedBytes = 0
 	l.pendingLossNotice = nil
-	if err == nil && w.inFlightBytes+len(page) > maxInFlightBytes {
-		err = errors.New("the store is too slow")
-	}
 	if err != nil { // Marshal fails if a stage's name is not UTF-8
 		w.recordLostPage(l, first, hasText, err)
 		return
 	}
-	name := output.LogName(l.jobID, time.Now(), strings.ToLower(rand.Text()[:8]))
+	if w.inFlightBytes+len(page) > maxInFlightBytes {
+		w.recordLostPage(l, first, hasText, errors.New("the store is too slow"))
+		return
+	}
+
+	uniqueSuffix := strings.ToLower(rand.Text()[:8])
+	name := output.LogName(l.jobID, time.Now(), uniqueSuffix)
 	w.inFlightBytes += len(page)
 	ctx := remote.WithLease(w.writeCtx, l.latestLease)
 	l.inFlightWrites.Add(1)
@@ -217,6 +241,7 @@ func (w *Writer) startFlush(l *jobLog) {
 		ctx, cancel := context.WithTimeout(ctx, writeTimeout)
 		defer cancel()
 		err := w.store.Create(ctx, name, bytes.NewReader(output.Single(page)))
+
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		w.inFlightBytes -= len(page)
@@ -226,9 +251,9 @@ func (w *Writer) startFlush(l *jobLog) {
 	})
 }
 
-// recordLostPage handles a log page that could not be stored, by logging a notice about the gap in its place. The notice has
-// the time and the batch of the page's first entry. Writing the notice is retried until the job ends, and once
-// more after that. If hasText is false, the lost page held only an earlier notice. The caller holds mu.
+// recordLostPage handles a log page that could not be stored, by logging a notice about the gap in its place. The
+// notice has the time and the batch of the page's first entry. Writing the notice is retried until the job ends, and
+// once more after that. If hasText is false, the lost page held only an earlier notice. The caller holds mu.
 func (w *Writer) recordLostPage(l *jobLog, first *pb.LogEntry, hasText bool, err error) {
 	if hasText {
 		w.log.Warn("part of a job's log is lost", "job", l.jobID, "error", err)
@@ -237,7 +262,8 @@ func (w *Writer) recordLostPage(l *jobLog, first *pb.LogEntry, hasText bool, err
 		l.pendingLossNotice = first
 		first.Text = lostOutputNotice
 	}
-	if w.logsByJobID[l.jobID] == l {
+
+	if isJobRunning := w.logsByJobID[l.jobID] == l; isJobRunning {
 		w.scheduleFlush(l)
 	} else if hasText {
 		w.startFlush(l)

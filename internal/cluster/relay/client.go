@@ -19,40 +19,55 @@ const closeGracePeriod = 10 * time.Second
 // the two the caller is, and Connect waits for the other side. The context limits only that wait. Closing the
 // connection unblocks its Read and Write, and the other side still gets the bytes that were written.
 func Connect(ctx context.Context, coordinator grpc.ClientConnInterface, lease *workpb.LeaseProof) (io.ReadWriteCloser, error) {
+	// The call outlives ctx, so ctx may cancel it only until it has been paired.
 	callCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	detachFromCtx := context.AfterFunc(ctx, cancel)
-	stream, err := workpb.NewRelayServiceClient(coordinator).Relay(callCtx)
-	if err == nil {
-		// If Send returns EOF, the call has failed, and Recv returns the reason.
-		if err = stream.Send(&workpb.RelayRequest{Proof: lease}); err == nil || errors.Is(err, io.EOF) {
-			_, err = stream.Recv()
-		}
-	}
-	if !detachFromCtx() {
+	stream, err := openPairedStream(callCtx, coordinator, lease)
+	if detachedInTime := detachFromCtx(); !detachedInTime {
 		err = context.Cause(ctx)
 	}
 	if err != nil {
 		cancel()
 		return nil, err
 	}
-	in, received := io.Pipe()
-	unsent, out := io.Pipe()
+
+	incomingReader, incomingWriter := io.Pipe()
+	outgoingReader, outgoingWriter := io.Pipe()
 	go func() {
-		received.CloseWithError(copyFromStream(stream, received))
+		incomingWriter.CloseWithError(copyFromStream(stream, incomingWriter))
 		cancel()
 	}()
-	go func() { unsent.CloseWithError(copyToStream(stream, unsent)) }()
-	return &relayedConn{in, out, cancel}, nil
+	go func() { outgoingReader.CloseWithError(copyToStream(stream, outgoingReader)) }()
+	return &relayedConn{PipeReader: incomingReader, PipeWriter: outgoingWriter, cancelCall: cancel}, nil
+}
+
+// openPairedStream starts a Relay call and presents the lease. It then waits for the server's first message, which is
+// empty and signals that the other side has connected.
+func openPairedStream(
+	ctx context.Context, coordinator grpc.ClientConnInterface, lease *workpb.LeaseProof,
+) (workpb.RelayService_RelayClient, error) {
+	stream, err := workpb.NewRelayServiceClient(coordinator).Relay(ctx)
+	if err != nil {
+		return nil, err
+	}
+	// If Send returns EOF, the call has failed, and Recv returns the reason.
+	if err := stream.Send(&workpb.RelayRequest{Proof: lease}); err != nil && !errors.Is(err, io.EOF) {
+		return nil, err
+	}
+	if _, err := stream.Recv(); err != nil {
+		return nil, err
+	}
+	return stream, nil
 }
 
 // relayedConn is a Relay call that the server has paired with another worker's call.
 type relayedConn struct {
 	*io.PipeReader
 	*io.PipeWriter
-	cancelCall context.CancelFunc // ends the call
+	cancelCall context.CancelFunc
 }
 
-// Close closes both directions.
+// Close closes both directions. The call continues for at most closeGracePeriod, to deliver what was written.
 func (c *relayedConn) Close() error {
 	time.AfterFunc(closeGracePeriod, c.cancelCall)
 	return errors.Join(c.PipeReader.Close(), c.PipeWriter.Close())
@@ -65,7 +80,7 @@ func copyFromStream(from workpb.RelayService_RelayClient, to io.Writer) error {
 		if err != nil {
 			return err
 		}
-		// After Close, this write fails. Keep receiving anyway, so that the call stays open until the upload has
+		// After Close, this write fails. Keep receiving anyway, so that the call stays open until copyToStream has
 		// finished.
 		_, _ = to.Write(response.GetData())
 	}
@@ -80,7 +95,7 @@ func copyToStream(to workpb.RelayService_RelayClient, from io.Reader) error {
 			return to.CloseSend()
 		}
 		// Drop the error from Send, because the connection's Read reports why the call failed.
-		if to.Send(&workpb.RelayRequest{Data: bytes.Clone(buffer[:n])}) != nil {
+		if err := to.Send(&workpb.RelayRequest{Data: bytes.Clone(buffer[:n])}); err != nil {
 			return errPeerLost
 		}
 	}

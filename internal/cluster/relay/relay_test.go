@@ -64,8 +64,8 @@ func withTestRelay(t *testing.T, test func(*testRelay)) {
 
 const driverLease, executorLease = pb.LeaseKind_LEASE_KIND_PROCESS, pb.LeaseKind_LEASE_KIND_EXECUTE
 
-// connectAsync calls Connect in the background, with a timeout of one minute. The returned channel gets the connection, or
-// nil if Connect fails.
+// connectAsync calls Connect in the background, with a timeout of one minute. The returned channel gets the connection,
+// or nil if Connect fails.
 func (r *testRelay) connectAsync(worker string, kind pb.LeaseKind, job uint64) <-chan io.ReadWriteCloser {
 	connected := make(chan io.ReadWriteCloser, 1)
 	go func() {

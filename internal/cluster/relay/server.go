@@ -15,11 +15,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A relayed connection consists of two calls to the server, one from a job's driver and one from an executor. Each is
+// the other's peer. Serve takes a call through these steps:
+//
+//  1. registerCall adds the call to its job, and cancels the calls that it supersedes.
+//  2. pairCall waits for a peer. Any number of executors may be waiting, but only one call of the driver.
+//  3. sendToWorker and receiveFromWorker copy data until either call ends. They pass messages over an unbuffered
+//     channel, so a slow receiver slows down the sender instead of filling the server's memory.
+
 // maxMessageDataBytes limits the data in one message, in bytes.
 const maxMessageDataBytes = 32 << 10
 
-// MemoryBytesPerCall is the memory that the server needs for one call, in addition to gRPC's flow control window. It covers
-// a message that was received, a message that is being sent, and gRPC's write buffer.
+// MemoryBytesPerCall is the memory that the server needs for one call, in addition to gRPC's flow control window. It
+// covers a message that was received, a message that is being sent, and gRPC's write buffer.
 const MemoryBytesPerCall = 4 * maxMessageDataBytes
 
 var (
@@ -33,7 +41,7 @@ type Server struct {
 	callsByJobID map[uint64]*jobCalls // the jobs that have calls
 }
 
-// jobCalls has the calls of one job. Pairs.mu guards it.
+// jobCalls has the calls of one job. Server.mu guards it.
 type jobCalls struct {
 	openCalls        map[*relayCall]bool
 	waitingDriver    *relayCall      // the driver's call that waits for an executor; may be nil
@@ -49,6 +57,8 @@ type relayCall struct {
 	receivedData     chan []byte     // the data that this call's worker sends; closed after its last message
 }
 
+func (c *relayCall) isDriver() bool { return c.driverWorkerName != "" }
+
 // Serve pairs a call with a call from the other side, and copies bytes until either call or ctx ends. The caller
 // must already have read and checked the proof. The gRPC handler must return as soon as Serve returns.
 func (s *Server) Serve(ctx context.Context, proof *workpb.LeaseProof, stream workpb.RelayService_RelayServer) error {
@@ -58,6 +68,7 @@ func (s *Server) Serve(ctx context.Context, proof *workpb.LeaseProof, stream wor
 	if proof.GetKind() != pb.LeaseKind_LEASE_KIND_EXECUTE {
 		c.driverWorkerName = proof.GetWorker()
 	}
+
 	jobID := proof.GetRange().GetJob()
 	j := s.registerCall(jobID, c)
 	defer s.unregisterCall(jobID, c)
@@ -65,6 +76,7 @@ func (s *Server) Serve(ctx context.Context, proof *workpb.LeaseProof, stream wor
 	if peer == nil {
 		return context.Cause(c.ctx)
 	}
+
 	// Both goroutines may block if the worker is frozen. They are unblocked when the gRPC handler returns.
 	sent := make(chan error, 1)
 	go func() { sent <- c.sendToWorker(stream, peer.receivedData) }()
@@ -79,12 +91,13 @@ func (s *Server) Serve(ctx context.Context, proof *workpb.LeaseProof, stream wor
 	}
 }
 
-// registerCall registers a call. A new call from a driver replaces any driver's call that still waits for an executor. If
-// the driver has moved to another worker, add also ends the old driver's connections, so that the executors
+// registerCall registers a call. A new call from a driver replaces any driver's call that still waits for an executor.
+// If the driver has moved to another worker, registerCall also ends the old driver's connections, so that the executors
 // reconnect.
 func (s *Server) registerCall(jobID uint64, c *relayCall) *jobCalls {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.callsByJobID == nil {
 		s.callsByJobID = map[uint64]*jobCalls{}
 	}
@@ -93,9 +106,11 @@ func (s *Server) registerCall(jobID uint64, c *relayCall) *jobCalls {
 		j = &jobCalls{openCalls: map[*relayCall]bool{}, waitingExecutors: make(chan *relayCall)}
 		s.callsByJobID[jobID] = j
 	}
-	if c.driverWorkerName != "" {
+
+	if c.isDriver() {
 		for other := range j.openCalls {
-			if moved := other.driverWorkerName != "" && other.driverWorkerName != c.driverWorkerName; moved || other == j.waitingDriver {
+			isFromOldDriver := other.isDriver() && other.driverWorkerName != c.driverWorkerName
+			if isFromOldDriver || other == j.waitingDriver {
 				other.cancel(errDriverReplaced)
 			}
 		}
@@ -115,9 +130,9 @@ func (s *Server) unregisterCall(jobID uint64, c *relayCall) {
 	}
 }
 
-// pairCall waits for a call's partner. It returns nil if the call ends first.
+// pairCall waits for a call's peer. It returns nil if the call ends first.
 func (s *Server) pairCall(j *jobCalls, c *relayCall) *relayCall {
-	if c.driverWorkerName == "" {
+	if !c.isDriver() {
 		select {
 		case j.waitingExecutors <- c:
 			return <-c.pairedDriver
@@ -125,12 +140,14 @@ func (s *Server) pairCall(j *jobCalls, c *relayCall) *relayCall {
 			return nil
 		}
 	}
+
 	var executor *relayCall
 	select {
 	case executor = <-j.waitingExecutors:
 		executor.pairedDriver <- c
 	case <-c.ctx.Done():
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if j.waitingDriver == c {
@@ -139,9 +156,9 @@ func (s *Server) pairCall(j *jobCalls, c *relayCall) *relayCall {
 	return executor
 }
 
-// sendToWorker tells the worker that it has a partner, and then sends all of the partner's data.
+// sendToWorker tells the worker that it has a peer, and then sends all of the peer's data.
 func (c *relayCall) sendToWorker(to workpb.RelayService_RelayServer, from <-chan []byte) error {
-	var data []byte
+	var data []byte // the first message is empty
 	for open := true; open; {
 		if err := to.Send(&workpb.RelayResponse{Data: data}); err != nil {
 			return err
@@ -155,11 +172,12 @@ func (c *relayCall) sendToWorker(to workpb.RelayService_RelayServer, from <-chan
 	return nil
 }
 
-// receiveFromWorker passes the worker's messages to the partner, one at a time.
+// receiveFromWorker passes the worker's messages to the peer, one at a time.
 func (c *relayCall) receiveFromWorker(from workpb.RelayService_RelayServer) {
 	for {
 		request, err := from.Recv()
-		switch size := len(request.GetData()); {
+		size := len(request.GetData())
+		switch {
 		case errors.Is(err, io.EOF):
 			close(c.receivedData)
 			return
@@ -170,6 +188,7 @@ func (c *relayCall) receiveFromWorker(from workpb.RelayService_RelayServer) {
 			c.cancel(rpc.Errorf(api.Invalid, "a relayed message has %d bytes, and at most %d are allowed", size, maxMessageDataBytes))
 			return
 		}
+
 		select {
 		case c.receivedData <- request.GetData():
 		case <-c.ctx.Done():

@@ -15,7 +15,8 @@ func (c *Client) Confirm(ctx context.Context, job *pb.Job, receipt []byte) error
 	if !job.GetBookmark().GetNeedsConfirmation() {
 		return nil
 	}
-	_, err := c.jobService.ConfirmResult(ctx, &pb.ConfirmResultRequest{Id: job.GetId(), Commit: job.GetBookmark().GetCommit(), Receipt: receipt})
+	request := &pb.ConfirmResultRequest{Id: job.GetId(), Commit: job.GetBookmark().GetCommit(), Receipt: receipt}
+	_, err := c.jobService.ConfirmResult(ctx, request)
 	return clientError(err)
 }
 

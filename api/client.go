@@ -24,7 +24,12 @@ type Client struct {
 
 // NewClient returns a client that uses conn. The caller closes conn.
 func NewClient(conn grpc.ClientConnInterface) *Client {
-	return &Client{jobService: pb.NewJobServiceClient(conn), fleetService: pb.NewFleetServiceClient(conn), conn: conn, outageReporter: &outageReporter{}}
+	return &Client{
+		jobService:     pb.NewJobServiceClient(conn),
+		fleetService:   pb.NewFleetServiceClient(conn),
+		conn:           conn,
+		outageReporter: &outageReporter{},
+	}
 }
 
 // Conn returns the client's connection, for calls that have no method here.
@@ -119,11 +124,14 @@ func (c *Client) RetryWith(ctx context.Context, request *pb.RetryJobRequest) (*p
 	if err := fillUploadHashes(ctx, request.GetPrograms()); err != nil {
 		return nil, clientError(err)
 	}
+
+	// The ID lets the coordinator recognize a repeated call. It goes into a copy, as the caller may reuse its request.
 	if request.GetRequestId() == "" {
 		original := request
 		request = &pb.RetryJobRequest{RequestId: rand.Text()}
 		proto.Merge(request, original)
 	}
+
 	response, err := c.jobService.RetryJob(ctx, request)
 	return response, clientError(err)
 }

@@ -45,6 +45,7 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 			onWait = option.onWait
 		}
 	}
+
 	leader, err := newLeaderConn(cmp.Or(addr, defaultAddr), grpcOptions)
 	if err != nil {
 		return nil, err
@@ -92,10 +93,12 @@ func WithTLS(files TLSFiles) DialOption {
 	if files.Cert == "" || files.Key == "" || files.CA == "" {
 		return DialOption{err: errorf(Invalid, "TLSFiles is incomplete: set Cert, Key and CA")}
 	}
+
 	keys, err := mtls.Files(files).Read()
 	if err != nil {
 		return DialOption{err: errorf(Invalid, "%v", err)}
 	}
+
 	var lastValid atomic.Pointer[mtls.Keys]
 	lastValid.Store(keys)
 	reload := func() *mtls.Keys {
@@ -123,10 +126,12 @@ func WithLogin() DialOption {
 	if err != nil {
 		return DialOption{err: errorf(Invalid, "cannot use the folder of millrace login: %v", err)}
 	}
+
 	servers, err := login.ReadServers(dir)
 	if err != nil {
 		return loginErrorOption(err)
 	}
+
 	option := WithTLS(TLSFiles(login.TLSFiles(dir)))
 	if option.err != nil {
 		return loginErrorOption(option.err)

@@ -97,7 +97,7 @@ type Error struct {
 	// the transport. It is also true if Upload gave up although the coordinator answers other calls.
 	Answered bool
 
-	cause error // the error of the call's context, if that has ended the call
+	cause error // the context's error, if the call was cancelled or timed out
 }
 
 // errorf returns an error with a code and a formatted message.
@@ -112,7 +112,7 @@ func (e *Error) Error() string { return e.Message }
 // nil.
 func (e *Error) Unwrap() error { return e.cause }
 
-// contextErrorByCode has the error of a context for each code that a context can cause.
+// contextErrorByCode maps the codes that a context can cause to the context's error.
 var contextErrorByCode = map[Code]error{Cancelled: context.Canceled, Timeout: context.DeadlineExceeded}
 
 // errorDomain identifies Millrace's ErrorInfo among the details of a status.
@@ -125,6 +125,7 @@ func (e *Error) GRPCStatus() *status.Status {
 	if e.Leader != "" {
 		info.Metadata = map[string]string{"leader": e.Leader}
 	}
+
 	details := []protoadapt.MessageV1{protoadapt.MessageV1Of(info)}
 	if e.Failure != nil {
 		details = append(details, protoadapt.MessageV1Of(e.Failure))
@@ -132,6 +133,7 @@ func (e *Error) GRPCStatus() *status.Status {
 	if e.Note != nil {
 		details = append(details, protoadapt.MessageV1Of(e.Note))
 	}
+
 	bare := status.New(e.Code.grpcCode(), e.Message)
 	detailed, err := bare.WithDetails(details...)
 	if err != nil {
@@ -186,14 +188,16 @@ func CodeOf(err error) Code {
 // doesn't help.
 const tlsAlertMarker = "remote error: tls: "
 
-// proxyDisconnectMessages lists gRPC's messages for a stream that a reverse proxy, such as nginx, has ended because it lost the
-// coordinator. gRPC classifies them as internal errors, but they mean the same as a broken connection.
+// proxyDisconnectMessages lists gRPC's messages for a stream that a reverse proxy, such as nginx, has ended because it
+// lost the coordinator. gRPC classifies them as internal errors, but they mean the same as a broken connection.
 var proxyDisconnectMessages = []string{
 	"stream terminated by RST_STREAM with error code: INTERNAL_ERROR",
 	"stream terminated by RST_STREAM with error code: NO_ERROR",
 	"server closed the stream without sending trailers",
 }
 
+// errorFromStatus is the inverse of GRPCStatus. It first derives a code from the gRPC status alone, because errors from
+// the transport have no details. If a coordinator sent the error, its details then override that code.
 func errorFromStatus(s *status.Status) *Error {
 	e := &Error{Code: codeFromGRPC(s.Code()), Message: s.Message()}
 	if slices.Contains(proxyDisconnectMessages, e.Message) {
@@ -201,8 +205,10 @@ func errorFromStatus(s *status.Status) *Error {
 	}
 	if e.Code == Unavailable && strings.Contains(e.Message, tlsAlertMarker) {
 		e.Code = Forbidden
-		e.Message = "the coordinator refuses this certificate: its name is banned, or it has expired, or another authority signed it; the coordinator's log says which"
+		e.Message = "the coordinator refuses this certificate: its name is banned, or it has expired, " +
+			"or another authority signed it; the coordinator's log says which"
 	}
+
 	for _, detail := range s.Details() {
 		switch d := detail.(type) {
 		case *errdetails.ErrorInfo:
@@ -213,18 +219,20 @@ func errorFromStatus(s *status.Status) *Error {
 			e.Note = d
 		}
 	}
+
 	if !e.Answered {
 		e.cause = contextErrorByCode[e.Code]
 	}
 	return e
 }
 
+// applyErrorInfo copies the code and the leader's address from info, unless another service attached it.
 func (e *Error) applyErrorInfo(info *errdetails.ErrorInfo) {
 	if info.GetDomain() != errorDomain {
 		return
 	}
-	for code, c := range codeInfos {
-		if c.name == info.GetReason() {
+	for code, known := range codeInfos {
+		if known.name == info.GetReason() {
 			e.Code = Code(code)
 		}
 	}

@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -44,28 +43,33 @@ func (c *Client) ScalePool(ctx context.Context, request *pb.ScalePoolRequest) (*
 	if err != nil {
 		return nil, clientError(err)
 	}
+
 	name, want := response.GetPool().GetName(), response.GetPool().GetRequested()
 	var retry backoff
 	for deadline := time.Now().Add(DefaultRetryTimeout); time.Now().Before(deadline); {
 		if !retry.wait(ctx) {
 			return nil, clientError(context.Cause(ctx))
 		}
-		p, err := c.fetchPool(ctx, name)
-		switch {
-		case err != nil:
+		pool, err := c.fetchPool(ctx, name)
+		if err != nil {
 			return nil, err
-		case p == nil || p.Requested != nil:
-			continue // the pool has yet to report, perhaps to a new leader
-		case p.Min == want.GetMin() && p.Max == want.GetMax():
-			return p, nil
 		}
+		if pool == nil || pool.Requested != nil {
+			continue // the pool has yet to report, perhaps to a new leader
+		}
+		if pool.Min == want.GetMin() && pool.Max == want.GetMax() {
+			return pool, nil
+		}
+
 		// The request was lost in a failover, or another operator's request replaced it.
 		again := &pb.ScalePoolRequest{Pool: name, Min: new(want.GetMin()), Max: new(want.GetMax())}
 		if _, err := c.fleetService.ScalePool(ctx, again); err != nil {
 			return nil, clientError(err)
 		}
 	}
-	unconfirmed := AsError(errorf(Unavailable, "pool %s has not confirmed its new size within %s, but may still adopt it: check that its millrace up is running", name, DefaultRetryTimeout))
+
+	unconfirmed := errorf(Unavailable, "pool %s has not confirmed its new size within %s, but may still adopt it: "+
+		"check that its millrace up is running", name, DefaultRetryTimeout)
 	unconfirmed.Answered = true
 	return nil, unconfirmed
 }
@@ -73,10 +77,15 @@ func (c *Client) ScalePool(ctx context.Context, request *pb.ScalePoolRequest) (*
 // fetchPool returns a pool's state, or nil if the leader has no report from that pool.
 func (c *Client) fetchPool(ctx context.Context, name string) (*pb.Pool, error) {
 	fleet, err := c.Fleet(ctx)
-	if i := slices.IndexFunc(fleet.GetPools(), func(p *pb.Pool) bool { return p.Name == name }); i >= 0 {
-		return fleet.Pools[i], nil
+	if err != nil {
+		return nil, err
 	}
-	return nil, err
+	for _, pool := range fleet.GetPools() {
+		if pool.Name == name {
+			return pool, nil
+		}
+	}
+	return nil, nil
 }
 
 // Drain asks workers to finish their running batches, return their queued batches, and exit. The argument within is
@@ -99,7 +108,8 @@ func (c *Client) DrainCoordinator(ctx context.Context) (leader, next string, err
 	if err != nil {
 		return "", "", clientError(err)
 	}
-	response, err := c.fleetService.DrainCoordinator(ctx, &pb.DrainCoordinatorRequest{Address: current.GetAddress(), Term: current.GetTerm()})
+	request := &pb.DrainCoordinatorRequest{Address: current.GetAddress(), Term: current.GetTerm()}
+	response, err := c.fleetService.DrainCoordinator(ctx, request)
 	return response.GetEnds(), response.GetNext(), clientError(err)
 }
 

@@ -33,13 +33,13 @@ type leaderConn struct {
 
 	mu              sync.Mutex
 	addresses       []string                 // as given to Dial
-	addressIndex    int                      // an index into addresses, which take turns when no leader is named
-	currentConn     *coordinatorConn         // the link for new calls; nil after Close
-	openCallsByConn map[*coordinatorConn]int // the open links, each with its number of unfinished calls
+	addressIndex    int                      // advances round-robin whenever an error names no leader
+	currentConn     *coordinatorConn         // the connection for new calls; nil after Close
+	openCallsByConn map[*coordinatorConn]int // the open connections, each with its number of unfinished calls
 }
 
-// coordinatorConn is a connection to one address. A link that has been replaced stays open until its calls finish, so that
-// the failure of one call doesn't interrupt the others.
+// coordinatorConn is a connection to one address. After it has been replaced, it stays open until its calls finish, so
+// that the failure of one call doesn't interrupt the others.
 type coordinatorConn struct {
 	*grpc.ClientConn
 	address string
@@ -53,6 +53,7 @@ func newLeaderConn(addresses string, options []grpc.DialOption) (*leaderConn, er
 	for address := range strings.SplitSeq(addresses, ",") {
 		l.addresses = append(l.addresses, strings.TrimSpace(address))
 	}
+
 	// Switching to an address validates it. Going backward leaves the first address as the current one.
 	for _, address := range slices.Backward(l.addresses) {
 		if err := l.switchTo(address); err != nil {
@@ -62,28 +63,31 @@ func newLeaderConn(addresses string, options []grpc.DialOption) (*leaderConn, er
 	return l, nil
 }
 
-// switchTo replaces the current link with a new one, which connects at its first call. The caller holds l.mu.
+// switchTo replaces the current connection with a new one, which connects at its first call. The caller holds l.mu.
 func (l *leaderConn) switchTo(address string) error {
 	conn, err := grpc.NewClient(address, l.dialOptions...)
 	if err != nil {
 		return err
 	}
+
 	old := l.currentConn
-	l.currentConn = &coordinatorConn{conn, address}
+	l.currentConn = &coordinatorConn{ClientConn: conn, address: address}
 	l.openCallsByConn[l.currentConn] = 0
 	l.closeIfUnused(old)
 	return nil
 }
 
-// closeIfUnused closes a link that has been replaced and has no calls. The caller holds l.mu.
+// closeIfUnused closes a connection that has been replaced and has no calls. The caller holds l.mu.
 func (l *leaderConn) closeIfUnused(conn *coordinatorConn) {
-	if calls, isOpen := l.openCallsByConn[conn]; isOpen && calls == 0 && conn != l.currentConn {
+	calls, isOpen := l.openCallsByConn[conn]
+	isIdle := isOpen && calls == 0
+	if isIdle && conn != l.currentConn {
 		delete(l.openCallsByConn, conn)
 		conn.Close()
 	}
 }
 
-// acquireConn returns the link for the next call. The caller must release it when the call has finished.
+// acquireConn returns the connection for the next call. The caller must release it when the call has finished.
 func (l *leaderConn) acquireConn() (*coordinatorConn, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -103,42 +107,47 @@ func (l *leaderConn) releaseConn(conn *coordinatorConn) {
 	}
 }
 
-// addProxyHint adds the proxy to a connection error, if the environment selects one for the link's address. gRPC's
+// addProxyHint adds the proxy to a connection error, if the environment selects one for c's address. gRPC's
 // own message would blame the coordinator for the proxy's failure.
 func (c *coordinatorConn) addProxyHint(err error) error {
 	e := AsError(err)
 	if e.Code != Unavailable || e.Answered {
 		return err
 	}
+
 	host := c.address[strings.LastIndex(c.address, "/")+1:] // without a scheme such as dns:///
 	proxy, _ := httpproxy.FromEnvironment().ProxyFunc()(&url.URL{Scheme: "https", Host: host})
 	if proxy == nil {
 		return err
 	}
 	// Print only the proxy's host, because its URL may contain a password.
-	return errorf(Unavailable, "%s (https_proxy selects the proxy %s; to connect directly, add %s to no_proxy)", e.Message, proxy.Host, host)
+	return errorf(Unavailable, "%s (https_proxy selects the proxy %s; to connect directly, add %s to no_proxy)",
+		e.Message, proxy.Host, host)
 }
 
-// failOver handles the error of a call on a link, and switches to another coordinator if the error requires it.
+// failOver handles the error of a call on the connection from, and switches to another coordinator if necessary.
 // It does nothing if a concurrent call has already switched.
 func (l *leaderConn) failOver(from *coordinatorConn, err error) {
 	e := AsError(err)
 	if e.Code != NotLeader && e.Code != Unavailable {
 		return
 	}
+
 	// A coordinator's own error shows that the cluster exists, so later failures are worth retrying.
 	if e.Answered {
 		l.hasReachedCoordinator.Store(true)
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.currentConn != from {
 		return
 	}
+
 	next := e.Leader
 	if next == "" {
 		l.addressIndex = (l.addressIndex + 1) % len(l.addresses)
-		if l.addresses[l.addressIndex] == from.address { // a redirection has led there already
+		if l.addresses[l.addressIndex] == from.address { // a redirect led to this address, and it has just failed
 			l.addressIndex = (l.addressIndex + 1) % len(l.addresses)
 		}
 		next = l.addresses[l.addressIndex]
@@ -154,6 +163,7 @@ func (l *leaderConn) Invoke(ctx context.Context, method string, in, out any, opt
 		if err != nil {
 			return false, err
 		}
+
 		var server peer.Peer
 		err = conn.Invoke(ctx, method, in, out, append(slices.Clip(options), grpc.Peer(&server))...)
 		l.releaseConn(conn)
@@ -176,7 +186,8 @@ func (l *leaderConn) isRetryable(err error, retry *backoff) bool {
 	case NotLeader:
 		return true
 	case Unavailable:
-		return l.hasReachedCoordinator.Load() || l.tlsHandshakeSeen.Load() || retry.failedAttempts+1 < len(l.addresses)
+		hasUntriedAddress := retry.failedAttempts+1 < len(l.addresses)
+		return l.hasReachedCoordinator.Load() || l.tlsHandshakeSeen.Load() || hasUntriedAddress
 	}
 	return false
 }
@@ -210,6 +221,8 @@ func (l *leaderConn) NewStream(
 	if err != nil {
 		return nil, err
 	}
+
+	// Release the connection when the stream ends, or when the caller abandons the stream by cancelling ctx.
 	ctx, finish := context.WithCancel(ctx)
 	context.AfterFunc(ctx, func() { l.releaseConn(conn) })
 	stream, err := conn.NewStream(ctx, desc, method, options...)
@@ -218,15 +231,16 @@ func (l *leaderConn) NewStream(
 		l.failOver(conn, err)
 		return nil, conn.addProxyHint(err)
 	}
-	return &failoverStream{stream, l, conn, desc, finish}, nil
+	return &failoverStream{ClientStream: stream, leader: l, conn: conn, desc: desc, releaseConn: finish}, nil
 }
 
+// failoverStream is a stream whose errors make its leaderConn switch coordinators. It doesn't reopen itself.
 type failoverStream struct {
 	grpc.ClientStream
 	leader      *leaderConn
 	conn        *coordinatorConn
 	desc        *grpc.StreamDesc
-	releaseConn func() // releases the link
+	releaseConn func() // may be called repeatedly
 }
 
 // RecvMsg receives a message, and fails over after an error.
@@ -235,6 +249,7 @@ func (s *failoverStream) RecvMsg(m any) error {
 	if err != nil || !s.desc.ServerStreams {
 		s.releaseConn()
 	}
+
 	switch {
 	case err == nil:
 		s.leader.hasReachedCoordinator.Store(true)
@@ -258,8 +273,8 @@ func (l *leaderConn) Close() error {
 	return errors.Join(errs...)
 }
 
-// minRetryDelay and maxRetryDelay are the shortest and the longest pause between retries. Until a standby takes over, it
-// redirects the client to the lost leader, so the client may need two pauses to find the new leader.
+// minRetryDelay and maxRetryDelay are the shortest and the longest pause between retries. Until a standby takes over,
+// it redirects the client to the lost leader, so the client may need two pauses to find the new leader.
 const minRetryDelay, maxRetryDelay = 50 * time.Millisecond, 500 * time.Millisecond
 
 // backoff counts failed attempts and waits between them.
@@ -282,9 +297,11 @@ func (b *backoff) wait(ctx context.Context) bool {
 	}
 }
 
-// backOffIfRetryable reports whether a stream should be reopened after an error. If so, it waits for the backoff
-// before it returns. The argument connected says whether this stream or an earlier attempt has delivered data.
-func (c *Client) backOffIfRetryable(ctx context.Context, err error, hasReceivedData bool, retry *backoff) bool {
-	retryable := hasReceivedData && CodeOf(err) == Unavailable || c.leaderConn != nil && c.leaderConn.isRetryable(err, retry)
-	return retryable && retry.wait(ctx)
+// canReopenStream reports whether a stream that has failed with err is worth reopening. The argument hasReceivedData
+// says whether this stream or an earlier attempt has delivered data, which shows that the outage is temporary.
+func (c *Client) canReopenStream(err error, hasReceivedData bool, retry *backoff) bool {
+	if hasReceivedData && CodeOf(err) == Unavailable {
+		return true
+	}
+	return c.leaderConn != nil && c.leaderConn.isRetryable(err, retry)
 }

@@ -5,13 +5,17 @@ import (
 	"time"
 )
 
+// This file decides when to tell the user that the client is waiting for an outage to end. Each call counts its own
+// failures in a failureStreak, and passes the streak to the client's outageReporter. The reporter ignores short
+// streaks, and calls the OnWait callback only once per outage, however many calls are failing.
+
 const (
-	// minStreakFailures is the number of failures below which they are regarded as accidents.
+	// minStreakFailures is how often a call must fail before the failures count as persistent.
 	minStreakFailures = 3
 	// outageReportDelay is how long a call must keep failing before the user is told. An ordinary failover is shorter.
 	outageReportDelay = 5 * time.Second
-	// minGapBetweenOutages is the time without a failure that separates two outages. It is longer than it takes to detect a
-	// dead connection, but shorter than the minute after which reverse proxies usually cut a quiet stream.
+	// minGapBetweenOutages is the time without a failure that separates two outages. It is longer than it takes to
+	// detect a dead connection, but shorter than the minute after which reverse proxies usually cut a quiet stream.
 	minGapBetweenOutages = 45 * time.Second
 )
 
@@ -34,7 +38,7 @@ func (s *failureStreak) hasLasted(d time.Duration) bool {
 	return s.count >= minStreakFailures && s.lastFailureAt.Sub(s.firstFailureAt) >= d
 }
 
-// outageReporter decides when to call the function of [OnWait]. All calls of a client share it.
+// outageReporter decides when to call the [OnWait] callback. All calls of a client share it.
 type outageReporter struct {
 	onOutage func(error) // nil without OnWait
 
@@ -42,8 +46,9 @@ type outageReporter struct {
 	lastFailureAt time.Time // the latest failure of the outage that has been reported
 }
 
-// recordStreamFailure records the failure of a stream that resumes. Only time ends its streak, and not a message, because
-// a stream may deliver its first messages after every reconnection and still never advance.
+// recordStreamFailure records the failure of a resumable stream. Its streak is reset by a period without failures
+// rather than by a message, because a stream may deliver its first messages after every reconnection and still never
+// advance.
 func (r *outageReporter) recordStreamFailure(s *failureStreak, cause error) {
 	if time.Since(s.lastFailureAt) > minGapBetweenOutages {
 		*s = failureStreak{}
@@ -57,9 +62,10 @@ func (r *outageReporter) recordFailure(s *failureStreak, cause error) {
 	if r.onOutage == nil || !s.hasLasted(outageReportDelay) {
 		return
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if time.Since(r.lastFailureAt) > minGapBetweenOutages {
+	if isNewOutage := time.Since(r.lastFailureAt) > minGapBetweenOutages; isNewOutage {
 		r.onOutage(clientError(cause))
 	}
 	r.lastFailureAt = time.Now()

@@ -25,7 +25,7 @@ type Result struct {
 
 	header     *pb.ResultHeader // nil before the first message
 	unreadData []byte           // received but not yet read
-	// resumeToken resumes the read at the first byte that follows the data field.
+	// resumeToken resumes the read at the first byte after unreadData.
 	resumeToken      []byte
 	err              error // the error that ended the result; io.EOF at its normal end
 	reconnectBackoff backoff
@@ -42,7 +42,7 @@ func AcceptingPieces() ResultOption {
 	return func(r *pb.ReadResultRequest) { r.AcceptsPieces = true }
 }
 
-// AllowPartial lets the caller read a result even if Job.IsResultIncomplete is true, for example because some invocations of a
+// AllowPartial lets the caller read a result even if Job.Incomplete is true, for example because some invocations of a
 // program have failed.
 func AllowPartial() ResultOption {
 	return func(r *pb.ReadResultRequest) { r.AllowPartial = true }
@@ -61,6 +61,7 @@ func (c *Client) Result(ctx context.Context, id string, options ...ResultOption)
 	for _, apply := range options {
 		apply(r.request)
 	}
+
 	r.ctx, r.cancel = context.WithCancel(ctx)
 	if err := r.receiveWithReconnect(); err != nil && !errors.Is(err, io.EOF) {
 		r.cancel()
@@ -83,29 +84,45 @@ func (r *Result) Close() error {
 	return nil
 }
 
-// receiveWithReconnect reads the next message into r.data, and reconnects if necessary.
+// receiveWithReconnect reads the next message into r.unreadData, and reconnects if necessary. Once it has returned an
+// error, it returns the same error on every later call.
 func (r *Result) receiveWithReconnect() error {
 	for r.err == nil {
 		message, err := r.receiveOnce()
-		switch {
-		case err == nil:
-			r.header = cmp.Or(r.header, message.GetHeader())
-			r.unreadData = message.GetData()
-			r.resumeToken = message.GetResumeToken()
-			r.reconnectBackoff = backoff{}
-			return nil
-		case errors.Is(err, io.EOF):
-			r.err = io.EOF
-		case r.client.backOffIfRetryable(r.ctx, err, r.header != nil, &r.reconnectBackoff):
-			r.stream = nil
-			r.client.outageReporter.recordStreamFailure(&r.streamFailures, err)
-		default:
-			r.err = clientError(err)
+		if err != nil {
+			r.err = r.prepareReconnect(err)
+			continue
 		}
+
+		r.header = cmp.Or(r.header, message.GetHeader())
+		r.unreadData = message.GetData()
+		r.resumeToken = message.GetResumeToken()
+		r.reconnectBackoff = backoff{}
+		return nil
 	}
 	return r.err
 }
 
+// prepareReconnect waits for the backoff and discards the stream that has failed with cause. If the read cannot
+// resume, it instead returns the error that ends the result.
+func (r *Result) prepareReconnect(cause error) error {
+	if errors.Is(cause, io.EOF) {
+		return io.EOF
+	}
+	hasReceivedData := r.header != nil
+	if !r.client.canReopenStream(cause, hasReceivedData, &r.reconnectBackoff) {
+		return clientError(cause)
+	}
+	if !r.reconnectBackoff.wait(r.ctx) {
+		return clientError(cause)
+	}
+
+	r.stream = nil
+	r.client.outageReporter.recordStreamFailure(&r.streamFailures, cause)
+	return nil
+}
+
+// receiveOnce returns the next message. If no stream is open, it first opens one at r.resumeToken.
 func (r *Result) receiveOnce() (message *pb.ReadResultResponse, err error) {
 	if r.stream == nil {
 		request := proto.CloneOf(r.request)

@@ -10,10 +10,16 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
+// This file decides how long a call is retried. After each failure, leaderConn has already switched to the most
+// promising coordinator, so retryCall only has to wait for the backoff and try again.
+//
+// A call is "in doubt" if a failed attempt may still take effect, for example because the coordinator logged a
+// submission but its response was lost. If the client gives up on such a call, the error warns the user.
+
 const (
 	// DefaultRetryTimeout is how long a call is repeated during an outage, unless you use [WithRetryTimeout].
 	DefaultRetryTimeout = 30 * time.Second
-	// RetryForever makes a call wait until the outage or its context ends, and report the wait to the function of [OnWait].
+	// RetryForever makes a call wait until the outage or its context ends, and report the wait to the [OnWait] callback.
 	RetryForever time.Duration = math.MaxInt64
 )
 
@@ -42,37 +48,46 @@ var methodStartsJob = map[string]bool{
 	pb.JobService_ResumeJob_FullMethodName:      true,
 }
 
-// retryCall repeats a call until it succeeds, fails permanently or reaches its retry timeout. The function try reports
-// whether its request was sent to a server. If any try may still take effect, the final error says so.
+// retryCall repeats a call until it succeeds, fails permanently or reaches its retry timeout. The function try makes
+// one attempt, and reports whether its request was sent to a server.
 func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (sent bool, err error)) error {
 	startedAt := time.Now()
 	timeout := retryTimeout(ctx)
 	var retry backoff
 	var failures, rejections failureStreak
 	inDoubt := false
+
 	for {
 		sent, err := try()
 		if err == nil {
 			return nil
 		}
+
 		failure := *AsError(err)
 		hasWarning := strings.HasSuffix(failure.Message, protocol.MayTakeEffect)
 		mayStartJob := sent && methodStartsJob[method] && failure.Code == Unavailable
 		inDoubt = inDoubt || hasWarning || mayStartJob
 
-		// An error that persists although the leader can write its log is no outage, so the call doesn't wait it out.
+		// An error that persists although the leader can write its log is not an outage, so waiting won't help.
 		isRejection := failure.Code == Unavailable && failure.Answered
-		if timeout == RetryForever && isRejection && l.canLeaderWriteLog(ctx) {
-			rejections.recordFailure()
+		if timeout == RetryForever && isRejection {
+			if probeErr := l.probeLogWrite(ctx); probeErr == nil {
+				rejections.recordFailure()
+			}
 		}
 
+		finalErr := err
+		if inDoubt && !hasWarning {
+			failure.Message += protocol.MayTakeEffect
+			finalErr = &failure
+		}
 		hasExpired := time.Since(startedAt) >= timeout || rejections.hasLasted(persistentFailureTimeout)
-		if hasExpired || !l.isRetryable(err, &retry) || !retry.wait(ctx) {
-			if inDoubt && !hasWarning {
-				failure.Message += protocol.MayTakeEffect
-				return &failure
-			}
-			return err
+		if hasExpired || !l.isRetryable(err, &retry) {
+			return finalErr
+		}
+
+		if !retry.wait(ctx) {
+			return finalErr
 		}
 		if timeout == RetryForever {
 			l.outageReporter.recordFailure(&failures, err)
@@ -80,10 +95,10 @@ func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (s
 	}
 }
 
-// canLeaderWriteLog reports whether the leader answers a consistent read, for which it writes a log entry.
-func (l *leaderConn) canLeaderWriteLog(ctx context.Context) bool {
+// probeLogWrite checks that the leader can write its log, by making a consistent read, which requires a log entry.
+func (l *leaderConn) probeLogWrite(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(WithRetryTimeout(ctx, 0), leaderProbeTimeout)
 	defer cancel()
 	_, err := pb.NewJobServiceClient(l).ListJobs(ctx, &pb.ListJobsRequest{PageSize: 1})
-	return err == nil
+	return err
 }

@@ -13,13 +13,20 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// maxWatchRetriesWhenFull is how many times a watch is retried after an error of code Full. The coordinator can briefly reach
-// its limit when many watches start together, for example after a failover.
-const maxWatchRetriesWhenFull = 6
+// This file turns the coordinator's server streams into iterators that survive a failover. consumeStream reopens a
+// broken stream, which then starts from its beginning, so each iterator must deal with repeated messages. Watch can
+// repeat a state harmlessly, Logs skips pages by name, and DeadLetters skips records by count.
 
-// consumeStream opens a stream and calls the function take for each message, until take returns false or the stream
+const (
+	// maxWatchRetriesWhenFull is how many times a watch is retried after an error of code Full. The coordinator can
+	// briefly reach its limit when many watches start together, for example after a failover.
+	maxWatchRetriesWhenFull = 6
+	noRetriesWhenFull       = 0
+)
+
+// consumeStream opens a stream and calls onMessage for each message, until onMessage returns false or the stream
 // ends. It reopens the stream if the connection breaks. It also reopens the stream after an error of code Full, at
-// most whenFull times in a row. The retry timeout of ctx applies until the first message arrives.
+// most maxRetriesWhenFull times in a row. The retry timeout of ctx applies until the first message arrives.
 func consumeStream[M any](
 	ctx context.Context,
 	c *Client,
@@ -29,16 +36,22 @@ func consumeStream[M any](
 ) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	startedAt := time.Now()
 	hasReceivedData := false
-	retry := backoff{}
+	var retry backoff
 	var failures failureStreak
-	for {
+
+	// readStream returns nil if onMessage wants no more messages.
+	readStream := func() error {
 		stream, err := open(ctx)
-		for err == nil {
-			var message *M
-			if message, err = stream.Recv(); err != nil {
-				break
+		if err != nil {
+			return err
+		}
+		for {
+			message, err := stream.Recv()
+			if err != nil {
+				return err
 			}
 			if !onMessage(message) {
 				return nil
@@ -46,14 +59,25 @@ func consumeStream[M any](
 			hasReceivedData = true
 			retry = backoff{}
 		}
-		if errors.Is(err, io.EOF) {
+	}
+
+	for {
+		err := readStream()
+		if err == nil || errors.Is(err, io.EOF) {
 			return nil
 		}
-		if CodeOf(err) == Full && retry.failedAttempts < maxRetriesWhenFull && retry.wait(ctx) {
+		if CodeOf(err) == Full && retry.failedAttempts < maxRetriesWhenFull {
+			if !retry.wait(ctx) {
+				return clientError(err)
+			}
 			continue
 		}
+
 		timedOut := !hasReceivedData && time.Since(startedAt) >= retryTimeout(ctx)
-		if timedOut || !c.backOffIfRetryable(ctx, err, hasReceivedData, &retry) {
+		if timedOut || !c.canReopenStream(err, hasReceivedData, &retry) {
+			return clientError(err)
+		}
+		if !retry.wait(ctx) {
 			return clientError(err)
 		}
 		c.outageReporter.recordStreamFailure(&failures, err)
@@ -80,15 +104,18 @@ func HasResult(job *pb.Job) bool { return Finished(job.GetState()) || job.GetHas
 func (c *Client) Watch(ctx context.Context, id string) iter.Seq2[*pb.Job, error] {
 	ctx = WithRetryTimeout(ctx, RetryForever)
 	return func(yield func(*pb.Job, error) bool) {
-		more := true
-		err := consumeStream(ctx, c, maxWatchRetriesWhenFull, func(ctx context.Context) (pb.JobService_WatchJobClient, error) {
+		expectsMore := true
+		open := func(ctx context.Context) (pb.JobService_WatchJobClient, error) {
 			return c.jobService.WatchJob(ctx, &pb.WatchJobRequest{Id: id})
-		}, func(m *pb.WatchJobResponse) bool {
-			more = yield(m.GetJob(), nil) && !Ended(m.GetJob().GetState())
-			return more
+		}
+		err := consumeStream(ctx, c, maxWatchRetriesWhenFull, open, func(m *pb.WatchJobResponse) bool {
+			wantsMore := yield(m.GetJob(), nil)
+			expectsMore = wantsMore && !Ended(m.GetJob().GetState())
+			return expectsMore
 		})
+
 		// The stream has ended although the job has not, which is an error.
-		if more {
+		if expectsMore {
 			yield(nil, clientError(cmp.Or(err, io.EOF)))
 		}
 	}
@@ -101,13 +128,17 @@ func (c *Client) Logs(ctx context.Context, id string, follow bool) iter.Seq2[*pb
 		ctx = WithRetryTimeout(ctx, RetryForever)
 	}
 	return func(yield func(*pb.LogPage, error) bool) {
-		seen := map[string]bool{}
-		err := consumeStream(ctx, c, 0, func(ctx context.Context) (pb.JobService_ReadLogsClient, error) {
+		open := func(ctx context.Context) (pb.JobService_ReadLogsClient, error) {
 			return c.jobService.ReadLogs(ctx, &pb.ReadLogsRequest{Id: id, Follow: follow, AllowStale: c.allowsStaleReads})
-		}, func(m *pb.ReadLogsResponse) bool {
-			repeated := seen[m.GetName()]
-			seen[m.GetName()] = true
-			return repeated || yield(m.GetPage(), nil)
+		}
+
+		seenPages := map[string]bool{}
+		err := consumeStream(ctx, c, noRetriesWhenFull, open, func(m *pb.ReadLogsResponse) bool {
+			if seenPages[m.GetName()] {
+				return true
+			}
+			seenPages[m.GetName()] = true
+			return yield(m.GetPage(), nil)
 		})
 		if err != nil {
 			yield(nil, err)
@@ -117,21 +148,26 @@ func (c *Client) Logs(ctx context.Context, id string, follow bool) iter.Seq2[*pb
 
 // DeadLetters returns the bad records that a job has skipped so far, oldest first. It
 // reconnects and resumes if the connection breaks. An error ends the sequence; its code is
-// Conflict if letters were retried or dropped during the read.
+// Conflict if dead letters were retried or dropped during the read.
 func (c *Client) DeadLetters(ctx context.Context, id string) iter.Seq2[*pb.DeadLetter, error] {
 	return func(yield func(*pb.DeadLetter, error) bool) {
-		// received counts the letters of the current stream; delivered counts all letters yielded to the caller.
-		received := 0
-		delivered := 0
+		received := 0  // from the current stream
+		delivered := 0 // to the caller, from all streams
 		request := &pb.ReadDeadLettersRequest{Id: id, AllowStale: c.allowsStaleReads}
-		err := consumeStream(ctx, c, 0, func(ctx context.Context) (pb.JobService_ReadDeadLettersClient, error) {
+		open := func(ctx context.Context) (pb.JobService_ReadDeadLettersClient, error) {
 			received = 0
 			return c.jobService.ReadDeadLetters(ctx, request)
-		}, func(m *pb.ReadDeadLettersResponse) bool {
+		}
+
+		err := consumeStream(ctx, c, noRetriesWhenFull, open, func(m *pb.ReadDeadLettersResponse) bool {
+			// Skipping by count is correct only if a reopened stream reads the same version.
 			request = &pb.ReadDeadLettersRequest{Id: id, Version: &m.Version, AllowStale: c.allowsStaleReads}
-			for _, letter := range m.GetLetters() {
+			for _, deadLetter := range m.GetLetters() {
 				received++
-				if received > delivered && !yield(letter, nil) {
+				if received <= delivered {
+					continue
+				}
+				if !yield(deadLetter, nil) {
 					return false
 				}
 			}

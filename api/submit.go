@@ -75,6 +75,7 @@ func (c *Client) Plan(ctx context.Context, spec *pb.JobSpec, options ...SubmitOp
 	return response.GetJob(), err
 }
 
+// submit completes a request and sends it, in one call or in chunks, depending on its size.
 func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, options []SubmitOption) (*pb.SubmitJobResponse, error) {
 	for _, option := range options {
 		option(request)
@@ -85,6 +86,7 @@ func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, optio
 	if request.RequestId == "" {
 		request.RequestId = rand.Text()
 	}
+
 	if proto.Size(request) > maxUnarySubmissionBytes {
 		response, err := c.submitLarge(withTraceMetadata(ctx), request)
 		return response, clientError(err)
@@ -94,11 +96,11 @@ func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, optio
 }
 
 // maxUnarySubmissionBytes is the size in bytes of the largest request that is sent with SubmitJob. Larger requests are
-// sent in pieces. SubmitJob also limits the number of list entries, but a valid job of this size can't reach that
+// sent in chunks. SubmitJob also limits the number of list entries, but a valid job of this size can't reach that
 // limit.
 const maxUnarySubmissionBytes = 64 << 10
 
-// submitLarge sends a request in pieces. It retries failures by the same rules as a unary call.
+// submitLarge sends a request in chunks. It retries failures by the same rules as a unary call.
 func (c *Client) submitLarge(ctx context.Context, request *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
 	encoded, err := proto.Marshal(request)
 	if err != nil {
@@ -107,6 +109,7 @@ func (c *Client) submitLarge(ctx context.Context, request *pb.SubmitJobRequest) 
 	if c.leaderConn == nil {
 		return c.sendSubmissionChunks(ctx, encoded)
 	}
+
 	var response *pb.SubmitJobResponse
 	err = c.leaderConn.retryCall(ctx, pb.JobService_SubmitLargeJob_FullMethodName, func() (sent bool, err error) {
 		var server peer.Peer
@@ -116,30 +119,32 @@ func (c *Client) submitLarge(ctx context.Context, request *pb.SubmitJobRequest) 
 	return response, err
 }
 
-// sendSubmissionChunks makes one call of SubmitLargeJob.
+// sendSubmissionChunks makes one call of SubmitLargeJob, whose first message has the size, and the others the data.
 func (c *Client) sendSubmissionChunks(ctx context.Context, encoded []byte, options ...grpc.CallOption) (*pb.SubmitJobResponse, error) {
 	stream, err := c.jobService.SubmitLargeJob(ctx, options...)
 	if err != nil {
 		return nil, err
 	}
-	err = stream.Send(&pb.SubmitLargeJobRequest{SizeBytes: int64(len(encoded))})
+
+	// A failed Send only stops the loop, because CloseAndRecv returns the real cause.
+	sendErr := stream.Send(&pb.SubmitLargeJobRequest{SizeBytes: int64(len(encoded))})
 	for chunk := range slices.Chunk(encoded, protocol.MaxPieceBytes) {
-		if err != nil {
-			// Ignore the error from Send: CloseAndRecv below returns its real cause.
+		if sendErr != nil {
 			break
 		}
-		err = stream.Send(&pb.SubmitLargeJobRequest{Data: chunk})
+		sendErr = stream.Send(&pb.SubmitLargeJobRequest{Data: chunk})
 	}
-	r, err := stream.CloseAndRecv()
+
+	response, err := stream.CloseAndRecv()
 	if err != nil {
 		return nil, err
 	}
 	return &pb.SubmitJobResponse{
-		Job:            r.Job,
-		Existed:        r.Existed,
-		Retry:          r.Retry,
-		Forgotten:      r.Forgotten,
-		ChangesIgnored: r.ChangesIgnored,
+		Job:            response.Job,
+		Existed:        response.Existed,
+		Retry:          response.Retry,
+		Forgotten:      response.Forgotten,
+		ChangesIgnored: response.ChangesIgnored,
 	}, nil
 }
 

@@ -1,7 +1,6 @@
 package api
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"io"
@@ -16,6 +15,16 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
+// This file sends the files that workers cannot read directly. A job with uploads starts in three steps:
+//
+//  1. Submit declares the files, with hashes by which the coordinator recognizes those that it already has.
+//  2. Upload sends each file over its own stream, and starts the file again if the stream breaks.
+//  3. Upload calls StartJob once all files have arrived.
+//
+// An upload outlasts any outage, but must not retry forever if it can never succeed, for example because a proxy drops
+// large requests. After each failure, the client therefore probes the leader, and counts the failure against the file
+// only if the leader is healthy.
+
 const (
 	// maxConcurrentUploads is how many files of a job are sent at a time.
 	maxConcurrentUploads = 16
@@ -24,8 +33,8 @@ const (
 	// maxHashedInputBytes is how many bytes of a job's input files are hashed. Hashing reads
 	// a file an extra time, and delays the submission.
 	maxHashedInputBytes = 256 << 20
-	// persistentFailureTimeout is how long a file's transfers must keep breaking before the upload fails. It doesn't limit the
-	// duration of a transfer.
+	// persistentFailureTimeout is how long a file's transfers must keep breaking before the upload fails. It doesn't
+	// limit the duration of a transfer.
 	persistentFailureTimeout = time.Minute
 	// leaderProbeTimeout is how long the leader may take to show that it is reachable after a transfer has broken.
 	leaderProbeTimeout = 5 * time.Second
@@ -41,14 +50,13 @@ func With(files []*pb.Upload) SubmitOption {
 // fillUploadHashes computes the missing hashes of the files. It hashes all programs, and input files up to a total of
 // maxHashedInputBytes bytes.
 func fillUploadHashes(ctx context.Context, files []*pb.Upload) error {
-	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(maxConcurrentUploads)
 	needsHash := make([]bool, len(files))
 	bytesLeft := int64(maxHashedInputBytes)
 	for i, file := range files {
-		switch same := int(file.GetSameAs()); {
-		case same > 0 && same <= i:
-			needsHash[same-1] = needsHash[same-1] || file.GetProgram()
+		sameAs := int(file.GetSameAs()) // the 1-based index of an earlier file with the same content, or 0
+		switch {
+		case sameAs > 0 && sameAs <= i:
+			needsHash[sameAs-1] = needsHash[sameAs-1] || file.GetProgram()
 		case file.GetProgram():
 			needsHash[i] = true
 		case file.GetSizeBytes() <= bytesLeft:
@@ -56,6 +64,9 @@ func fillUploadHashes(ctx context.Context, files []*pb.Upload) error {
 			bytesLeft -= file.GetSizeBytes()
 		}
 	}
+
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(maxConcurrentUploads)
 	for i, file := range files {
 		if needsHash[i] && len(file.GetSha256()) == 0 {
 			group.Go(func() error { return fillUploadHash(ctx, file) })
@@ -64,18 +75,23 @@ func fillUploadHashes(ctx context.Context, files []*pb.Upload) error {
 	return group.Wait()
 }
 
-func fillUploadHash(ctx context.Context, u *pb.Upload) error {
-	file, err := os.Open(u.GetPath())
+func fillUploadHash(ctx context.Context, upload *pb.Upload) error {
+	file, err := os.Open(upload.GetPath())
 	if err != nil {
 		return errorf(Invalid, "upload: %v", err)
 	}
 	defer file.Close()
-	defer context.AfterFunc(ctx, func() { file.Close() })()
-	sum := sha256.New()
-	if _, err := io.Copy(sum, io.LimitReader(file, u.GetSizeBytes())); err != nil {
-		return cmp.Or[error](ctx.Err(), errorf(Invalid, "upload: %v", err))
+	stopWatching := context.AfterFunc(ctx, func() { file.Close() }) // interrupts the copy
+	defer stopWatching()
+
+	hash := sha256.New()
+	if _, err := io.Copy(hash, io.LimitReader(file, upload.GetSizeBytes())); err != nil {
+		if ctx.Err() != nil {
+			return ctx.Err()
+		}
+		return errorf(Invalid, "upload: %v", err)
 	}
-	u.Sha256 = sum.Sum(nil)
+	upload.Sha256 = hash.Sum(nil)
 	return nil
 }
 
@@ -92,6 +108,7 @@ func (c *Client) Upload(ctx context.Context, id string, files []*pb.Upload, sent
 	if sent == nil {
 		sent = func(int64) {}
 	}
+
 	group, sendCtx := errgroup.WithContext(ctx)
 	group.SetLimit(maxConcurrentUploads)
 	for i, file := range files {
@@ -107,6 +124,7 @@ func (c *Client) Upload(ctx context.Context, id string, files []*pb.Upload, sent
 	if err := group.Wait(); err != nil {
 		return clientError(err)
 	}
+
 	_, err := c.jobService.StartJob(WithRetryTimeout(ctx, RetryForever), &pb.StartJobRequest{Id: id})
 	return clientError(err)
 }
@@ -119,9 +137,10 @@ type fileUpload struct {
 	file            *pb.Upload
 	reportBytesSent func(bytes int64)
 
-	failures failureStreak // the transfers that recordTransferFailure has counted
+	failures failureStreak // only the transfers that failed while the leader was healthy
 }
 
+// sendWithRetries sends the file, from its start after each failure.
 func (u *fileUpload) sendWithRetries(ctx context.Context) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
@@ -134,51 +153,61 @@ func (u *fileUpload) sendWithRetries(ctx context.Context) error {
 	if err := u.checkFileUnchanged(file); err != nil {
 		return err
 	}
-	var failures failureStreak
-	for retry := (&backoff{}); ; {
-		n, err := u.sendOnce(ctx, io.NewSectionReader(file, 0, u.file.GetSizeBytes()))
+
+	var retry backoff
+	var allFailures failureStreak
+	for {
+		reportedBytes, err := u.sendOnce(ctx, io.NewSectionReader(file, 0, u.file.GetSizeBytes()))
 		if err == nil {
-			u.reportBytesSent(u.file.GetSizeBytes() - n)
+			u.reportBytesSent(u.file.GetSizeBytes() - reportedBytes)
 			// Check the file again, because it may have changed during the transfer.
 			return u.checkFileUnchanged(file)
 		}
-		u.reportBytesSent(-n)
-		if !u.client.backOffIfRetryable(ctx, err, false, retry) {
+
+		u.reportBytesSent(-reportedBytes)
+		const hasReceivedData = false // the coordinator responds only at the end of an upload
+		if !u.client.canReopenStream(err, hasReceivedData, &retry) {
 			return err
 		}
-		u.client.outageReporter.recordFailure(&failures, err)
+		if !retry.wait(ctx) {
+			return err
+		}
+
+		u.client.outageReporter.recordFailure(&allFailures, err)
 		if err := u.recordTransferFailure(ctx, AsError(err)); err != nil {
 			return err
 		}
 	}
 }
 
-// recordTransferFailure records a failed transfer, and returns an error if the network evidently can't carry the file. A
-// failure counts only if the leader answers afterward, so an outage counts once however long it lasts.
+// recordTransferFailure records a failed transfer, and returns an error if the network evidently can't carry the file.
+// A failure counts only if the leader answers afterward, so an outage counts once however long it lasts.
 func (u *fileUpload) recordTransferFailure(ctx context.Context, cause *Error) error {
 	ctx, cancel := context.WithTimeout(ctx, leaderProbeTimeout)
 	defer cancel()
 	if cause.Answered {
 		return u.recordRejection(ctx, cause)
 	}
-	// Ask for no job at all, because every client may do so, and the leader's refusal fits in a small packet.
+
+	// Probe with an empty job ID, because every client may do so, and the leader's refusal fits in a small packet.
 	var leader peer.Peer
 	_, err := u.client.jobService.GetJob(ctx, &pb.GetJobRequest{AllowStale: true}, grpc.Peer(&leader))
 	if code := CodeOf(err); code != NotFound && code != Invalid {
 		return nil
 	}
+
 	u.failures.recordFailure()
 	if !u.failures.hasLasted(persistentFailureTimeout) {
 		return nil
 	}
-	e := errorf(Unavailable, "the upload of %s to the coordinator at %s broke %d times, although small requests arrive (%v): check the network's MTU, and the limits of any proxy in between",
-		u.file.GetPath(), leader.Addr, u.failures.count, cause)
+	e := errorf(Unavailable, "the upload of %s to the coordinator at %s broke %d times, although small requests arrive (%v): "+
+		"check the network's MTU, and the limits of any proxy in between", u.file.GetPath(), leader.Addr, u.failures.count, cause)
 	e.Answered = true
 	return e
 }
 
-// recordRejection is recordTransferFailure for an error from the coordinator itself, such as a failure of its store. The failure
-// counts only if the leader can write its log, which it does before it answers Get.
+// recordRejection is recordTransferFailure for an error from the coordinator itself, such as a failure of its store.
+// The failure counts only if the leader can write its log, which it does before it answers Get.
 func (u *fileUpload) recordRejection(ctx context.Context, cause *Error) error {
 	if _, err := u.client.jobService.GetJob(ctx, &pb.GetJobRequest{Id: u.jobID}); err != nil {
 		return nil
@@ -202,33 +231,37 @@ func (u *fileUpload) checkFileUnchanged(file *os.File) error {
 	return nil
 }
 
-// sendOnce makes one attempt to send the file, over one stream. It returns the number of bytes that it reported to
-// u.sent.
-func (u *fileUpload) sendOnce(ctx context.Context, content io.Reader) (n int64, err error) {
+// sendOnce makes one attempt to send the file, over one stream. It returns the number of bytes that it has passed to
+// u.reportBytesSent.
+func (u *fileUpload) sendOnce(ctx context.Context, content io.Reader) (reportedBytes int64, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // abort the stream on errors, so that the server doesn't see a clean end
 	stream, err := u.client.jobService.UploadFile(ctx)
 	if err != nil {
 		return 0, err
 	}
+
+	// Only the first message identifies the file.
 	message := &pb.UploadFileRequest{Id: u.jobID, Upload: u.fileIndex}
-	chunk := make([]byte, uploadChunkBytes)
 	if u.file.GetProgram() {
 		message.Program = u.file.GetName()
 	}
+
+	chunk := make([]byte, uploadChunkBytes)
 	for {
-		read, err := protocol.ReadChunk(content, chunk)
-		last := err == io.EOF
-		if err != nil && !last {
-			return n, errorf(Invalid, "upload: %v", err)
+		n, err := protocol.ReadChunk(content, chunk)
+		isLastChunk := err == io.EOF
+		if err != nil && !isLastChunk {
+			return reportedBytes, errorf(Invalid, "upload: %v", err)
 		}
-		message.Data = chunk[:read]
-		if stream.Send(message) != nil || last { // CloseAndRecv returns the cause of a failed Send
-			_, err := stream.CloseAndRecv()
-			return n, err
+
+		message.Data = chunk[:n]
+		if sendErr := stream.Send(message); sendErr != nil || isLastChunk {
+			_, err := stream.CloseAndRecv() // also returns the real cause of a failed Send
+			return reportedBytes, err
 		}
-		n += int64(read)
-		u.reportBytesSent(int64(read))
+		reportedBytes += int64(n)
+		u.reportBytesSent(int64(n))
 		message = &pb.UploadFileRequest{}
 	}
 }

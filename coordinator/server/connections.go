@@ -29,13 +29,18 @@ const (
 // Handshakes get an eighth of the process's file descriptors, and known peers get half. The rest is for the store,
 // gossip and metrics.
 func (s *Server) limitConnections() []grpc.ServerOption {
-	files := connlimit.MaxFiles()
-	limited := connlimit.Listen(s.listener, min(files/8, maxPendingHandshakes), files/2, s.config.Logger)
+	maxFiles := connlimit.MaxFiles()
+	maxHandshakes := min(maxFiles/8, maxPendingHandshakes)
+	maxKnownPeers := maxFiles / 2
+	limited := connlimit.Listen(s.listener, maxHandshakes, maxKnownPeers, s.config.Logger)
 	s.listener = limited
-	memory, workers := s.coordinator.Limits()
-	return []grpc.ServerOption{
-		grpc.StatsHandler(connectionTracker{limited, int(min(memory/memoryBytesPerConnection, math.MaxInt32)), workers * connectionsPerWorker}),
-	}
+
+	maxMemoryBytes, maxWorkers := s.coordinator.Limits()
+	return []grpc.ServerOption{grpc.StatsHandler(connectionTracker{
+		listener:         limited,
+		maxPerCaller:     int(min(maxMemoryBytes/memoryBytesPerConnection, math.MaxInt32)),
+		maxForAllWorkers: maxWorkers * connectionsPerWorker,
+	})}
 }
 
 // connectionTracker is a gRPC stats handler. It tells the listener when gRPC has finished a handshake or closed a
@@ -57,11 +62,12 @@ func (c connectionTracker) HandleConn(ctx context.Context, event stats.ConnStats
 	}
 }
 
-// maxConnectionsForCaller returns how many connections a caller may have. The limit is higher if all workers of a cluster may appear
-// as this one caller. Without TLS, that applies to any host. With TLS, it applies to a worker certificate that is
-// not bound to one worker's name.
+// maxConnectionsForCaller returns how many connections a caller may have. The limit is higher if all workers of a
+// cluster may appear as this one caller. Without TLS, that applies to any host. With TLS, it applies to a worker
+// certificate that is not bound to one worker's name.
 func (c connectionTracker) maxConnectionsForCaller(ctx context.Context) int {
-	if identity.RequireRole(ctx, identity.Worker) == nil && identity.RequireName(ctx, "") == nil {
+	mayBeWorker := identity.RequireRole(ctx, identity.Worker) == nil
+	if mayBeWorker && identity.RequireName(ctx, "") == nil { // only a certificate that allows any name allows ""
 		return c.maxPerCaller + c.maxForAllWorkers
 	}
 	return c.maxPerCaller

@@ -22,7 +22,8 @@ const (
 
 // errNoCAKey is returned by a coordinator that lacks the CA's key. Its code is Unavailable, because another
 // coordinator may have the key.
-var errNoCAKey = rpc.Errorf(api.Unavailable, "this coordinator signs no certificates: start it with the authority's key (--pki or --tls-ca-key)")
+var errNoCAKey = rpc.Errorf(api.Unavailable,
+	"this coordinator signs no certificates: start it with the authority's key (--pki or --tls-ca-key)")
 
 // identityService signs certificates and tokens with the CA's key.
 type identityService struct {
@@ -39,10 +40,12 @@ func (s *identityService) RenewCertificate(ctx context.Context, r *pb.RenewCerti
 	if err := s.server.coordinator.CheckLeaderAndBans(ctx); err != nil {
 		return nil, err
 	}
+
 	cert, caller, err := s.signer.Renew(ctx, r.GetSigningRequest())
 	if err != nil {
 		return nil, api.AsError(err)
 	}
+
 	response := &pb.RenewCertificateResponse{Certificate: cert, Coordinators: s.server.liveCoordinatorAddresses().Servers}
 	response.Authorities, err = os.ReadFile(s.server.config.TLS.CA)
 	if err != nil {
@@ -68,6 +71,7 @@ func (s *identityService) CreateToken(ctx context.Context, r *pb.CreateTokenRequ
 	if err := s.server.certReloader.Bans().Check(identity.Peer{Name: r.GetName()}); err != nil {
 		return nil, err
 	}
+
 	keys, err := s.readGossipKeys()
 	if err != nil {
 		return nil, api.AsError(err)
@@ -82,6 +86,7 @@ func (s *identityService) CreateToken(ctx context.Context, r *pb.CreateTokenRequ
 	for _, role := range r.GetRoles() {
 		spec.Roles = append(spec.Roles, identity.Role(role))
 	}
+
 	token, err := identity.NewToken(identity.CAFiles{Cert: s.server.config.TLS.CA, Key: s.server.config.CAKeyFile}, spec)
 	if err != nil {
 		return nil, rpc.Errorf(api.Invalid, "%v", err)
@@ -97,15 +102,16 @@ func (s *identityService) readGossipKeys() ([]byte, error) {
 	return os.ReadFile(s.server.config.GossipKeyFile)
 }
 
-// liveCoordinatorAddresses returns the addresses of the live coordinators, this one first. It omits the leaders of other
-// stores, because a worker accepts any coordinator that its token names.
+// liveCoordinatorAddresses returns the addresses of the live coordinators, this one first. It omits the leaders of
+// other stores, because a worker accepts any coordinator that its token names.
 func (s *Server) liveCoordinatorAddresses() identity.CoordinatorAddresses {
 	all := identity.CoordinatorAddresses{Servers: []string{s.advertisedAddr}, Gossip: []string{s.GossipAddr()}}
 	for _, m := range s.gossip.Members() {
-		if m.Role != gossip.Coordinator || m.State != gossip.Alive || len(m.GRPCAddresses) == 0 {
+		isLiveCoordinator := m.Role == gossip.Coordinator && m.State == gossip.Alive
+		if !isLiveCoordinator || len(m.GRPCAddresses) == 0 {
 			continue
 		}
-		if m.Term > 0 && m.LogName != s.announcedLogName.Load() {
+		if leadsOtherStore := m.Term > 0 && m.LogName != s.announcedLogName.Load(); leadsOtherStore {
 			continue
 		}
 		if !slices.Contains(all.Servers, m.GRPCAddresses[0]) && len(all.Servers) < maxCoordinatorAddresses {
@@ -116,19 +122,22 @@ func (s *Server) liveCoordinatorAddresses() identity.CoordinatorAddresses {
 	return all
 }
 
-// renewOwnCertificateIfDue renews the coordinator's own certificate if renewal is due and this coordinator has the CA's key.
+// renewOwnCertificateIfDue renews the coordinator's own certificate if renewal is due and this coordinator has the CA's
+// key.
 func (s *Server) renewOwnCertificateIfDue() {
 	if s.config.CAKeyFile == "" {
 		return
 	}
 	if err := identity.RenewLocallyIfDue(s.config.TLS, s.config.CAKeyFile); err != nil {
-		s.config.Logger.Warn("the coordinator can't renew its certificate: replace the file before it expires", "file", s.config.TLS.Cert, "error", err)
+		s.config.Logger.Warn("the coordinator can't renew its certificate: replace the file before it expires",
+			"file", s.config.TLS.Cert, "error", err)
 	}
 }
 
 // runCertificateRenewal calls renewOwnCertificateIfDue regularly until the context ends.
 func (s *Server) runCertificateRenewal(ctx context.Context) error {
-	for tick := time.Tick(certRenewalCheckInterval); ; {
+	tick := time.Tick(certRenewalCheckInterval)
+	for {
 		select {
 		case <-tick:
 			s.renewOwnCertificateIfDue()

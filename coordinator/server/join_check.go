@@ -17,19 +17,21 @@ const (
 	peerDiscoveryPollInterval = 20 * time.Millisecond
 )
 
-// checkStoreMatchesCluster returns an error if this coordinator has an empty store, and joins a cluster that has a leader. The
-// two then have different stores, so both would lead. Gossip must be running, and the coordinator must not.
+// checkStoreMatchesCluster returns an error if this coordinator has an empty store, but joins a cluster that has a
+// leader. The two then have different stores, so both would lead. Call it after gossip has started, but before the
+// coordinator runs, because the coordinator would begin a log in the empty store.
 func (s *Server) checkStoreMatchesCluster(ctx context.Context) error {
-	isEmpty := func() bool {
+	isStoreEmpty := func() bool {
 		exists, err := log.Exists(ctx, s.store)
 		return err == nil && !exists
 	}
-	if len(s.config.JoinAddrs) == 0 || !isEmpty() {
+	if len(s.config.JoinAddrs) == 0 || !isStoreEmpty() {
 		return nil
 	}
+
 	for _, m := range s.discoverOtherCoordinators(ctx) {
-		// Look again, because a leader with the same store may have begun the log meanwhile.
-		if m.Term > 0 && isEmpty() {
+		// Check the store again, because a leader with the same store may have begun the log meanwhile.
+		if isLeader := m.Term > 0; isLeader && isStoreEmpty() {
 			return fmt.Errorf("the coordinator at %s leads this cluster, but the store %s is empty, so it is not the cluster's: "+
 				"give the leader's --store; or leave out --join to start another cluster",
 				strings.Join(m.GRPCAddresses, ","), location.Redacted(s.config.StoreURL))
@@ -38,19 +40,22 @@ func (s *Server) checkStoreMatchesCluster(ctx context.Context) error {
 	return nil
 }
 
-// discoverOtherCoordinators waits until gossip knows another live coordinator, and returns all of them. It returns nil after
-// peerDiscoveryTimeout.
+// discoverOtherCoordinators waits until gossip knows another live coordinator, and returns all of them. It returns nil
+// after peerDiscoveryTimeout.
 func (s *Server) discoverOtherCoordinators(ctx context.Context) (others []gossip.Member) {
 	ctx, cancel := context.WithTimeout(ctx, peerDiscoveryTimeout)
 	defer cancel()
+
 	for len(others) == 0 {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-time.After(peerDiscoveryPollInterval):
 		}
+
 		for _, m := range s.gossip.Members() {
-			if m.Role == gossip.Coordinator && m.State == gossip.Alive && m.Name != s.gossipID.name {
+			isLiveCoordinator := m.Role == gossip.Coordinator && m.State == gossip.Alive
+			if isLiveCoordinator && m.Name != s.gossipID.name {
 				others = append(others, m)
 			}
 		}

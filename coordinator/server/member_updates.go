@@ -7,8 +7,8 @@ import (
 	"github.com/millrace/millrace/internal/cluster/gossip"
 )
 
-// memberUpdateQueue queues the membership changes from gossip, because the coordinator may handle them more slowly than they
-// arrive. It keeps only the latest change for each process.
+// memberUpdateQueue queues the membership changes from gossip, because the coordinator may handle them more slowly than
+// they arrive. It keeps only the latest change for each process.
 type memberUpdateQueue struct {
 	selfName string // this coordinator's name
 	onUpdate func(gossip.Member)
@@ -27,18 +27,25 @@ type processID struct {
 }
 
 func newMemberUpdateQueue(selfName string, onUpdate func(gossip.Member)) *memberUpdateQueue {
-	return &memberUpdateQueue{selfName: selfName, onUpdate: onUpdate, latestByProcess: make(map[processID]gossip.Member), wakeup: make(chan struct{}, 1)}
+	return &memberUpdateQueue{
+		selfName:        selfName,
+		onUpdate:        onUpdate,
+		latestByProcess: make(map[processID]gossip.Member),
+		wakeup:          make(chan struct{}, 1),
+	}
 }
 
 // enqueue queues a change. It never blocks.
 func (q *memberUpdateQueue) enqueue(member gossip.Member) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	key := processID{member.Name, member.Incarnation}
+
+	key := processID{name: member.Name, incarnation: member.Incarnation}
 	if _, ok := q.latestByProcess[key]; !ok {
 		q.arrivalOrder = append(q.arrivalOrder, key)
 	}
 	q.latestByProcess[key] = member
+
 	select {
 	case q.wakeup <- struct{}{}:
 	default:
@@ -61,6 +68,7 @@ func (q *memberUpdateQueue) deliverUpdates(ctx context.Context) error {
 	}
 }
 
+// dequeueAll empties the queue, and returns each process's latest change, in the order of their first changes.
 func (q *memberUpdateQueue) dequeueAll() []gossip.Member {
 	q.mu.Lock()
 	defer q.mu.Unlock()

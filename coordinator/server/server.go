@@ -38,17 +38,17 @@ type Config struct {
 	// ListenAddr is the HOST:PORT for clients and workers. Port 0 picks a free port. HOST may be an
 	// IPv6 address in brackets, or empty for all addresses.
 	ListenAddr string
-	// GossipAddr is the HOST:PORT for gossip. The default is Listen's host and a free port.
+	// GossipAddr is the HOST:PORT for gossip. The default is ListenAddr's host and a free port.
 	GossipAddr string
 	// JoinAddrs lists the gossip addresses of other members. Workers join by themselves.
 	JoinAddrs []string
 	// StoreURL is the address of the store, which is passed to OpenStore. Coordinators that share a store elect a
-	// leader. The default is a folder named after the port in Listen, or a temporary folder if that port is 0.
+	// leader. The default is a folder named after the port in ListenAddr, or a temporary folder if that port is 0.
 	StoreURL string
 	// OpenStore opens a store by its address. If it is nil, the store must be a local folder.
 	OpenStore func(ctx context.Context, address string) (store.Store, error)
 	// AdvertiseAddr is the HOST or HOST:PORT at which other processes reach this coordinator. By default, the port is
-	// the one in Listen, and the host is detected automatically.
+	// the one in ListenAddr, and the host is detected automatically.
 	AdvertiseAddr string
 	// TLS names the certificate, the key and the CA. Without TLS, callers have no roles.
 	TLS identity.Files
@@ -121,6 +121,7 @@ func New(config Config) (*Server, error) {
 	if err := config.validate(); err != nil {
 		return nil, err
 	}
+
 	s := &Server{config: config, grpcMetrics: newGRPCMetrics(), logWriteLatency: newLogWriteHistogram()}
 	if err := s.open(); err != nil {
 		return nil, errors.Join(err, s.close())
@@ -128,8 +129,9 @@ func New(config Config) (*Server, error) {
 	return s, nil
 }
 
+// open acquires the server's resources, and creates its components. If it fails, the caller must call close.
 func (s *Server) open() error {
-	credentialOptions, peerDialOptions, signer, err := s.setUpCredentials()
+	auth, err := s.setUpAuthentication()
 	if err != nil {
 		return err
 	}
@@ -140,7 +142,8 @@ func (s *Server) open() error {
 	if err != nil {
 		return err
 	}
-	if err := s.checkAdvertisedAddressFree(peerDialOptions); err != nil {
+
+	if err := s.checkAdvertisedAddressFree(auth.peerDialOptions); err != nil {
 		return err
 	}
 	s.listener, err = net.Listen("tcp", s.config.ListenAddr)
@@ -152,30 +155,43 @@ func (s *Server) open() error {
 		return err
 	}
 	s.advertisedAddr = addresses[0]
-	s.gossipID = processID{gossipMemberName(s.advertisedAddr), uint64(time.Now().UnixNano())}
+	s.gossipID = processID{name: gossipMemberName(s.advertisedAddr), incarnation: uint64(time.Now().UnixNano())}
+
 	if err := s.openStore(); err != nil {
 		return err
 	}
+	s.coordinator, err = coordinator.New(s.coordinatorConfig(auth.peerDialOptions))
+	if err != nil {
+		return err
+	}
+
+	limitOptions := s.limitConnections()
+	options := slices.Concat(s.coordinator.ServerOptions(), grpcMetricsOptions(s.grpcMetrics), limitOptions, auth.serverOptions)
+	s.grpcServer = grpc.NewServer(options...)
+	registrar := s.coordinator.Register(s.grpcServer)
+	pb.RegisterIdentityServiceServer(registrar, &identityService{server: s, signer: auth.signer})
+
+	return s.startGossip(addresses)
+}
+
+// coordinatorConfig completes Config.Coordinator with the server's store, address and gossip.
+func (s *Server) coordinatorConfig(peerDialOptions []grpc.DialOption) coordinator.Config {
 	c := s.config.Coordinator
-	c.Store = logLatencyStore{s.store, s.logWriteLatency}
+	c.Store = logLatencyStore{Store: s.store, writeLatency: s.logWriteLatency}
 	c.StoreURL = s.config.StoreURL
 	c.Durable = true
 	c.Address = s.advertisedAddr
 	c.PeerDialOptions = peerDialOptions
 	c.UsesCertificates = s.config.TLS.Set()
+
+	// These are closures rather than method values, because s.gossip and s.stopAfterDrain are set later.
 	c.OnLeadershipChange = func(term uint64, log gossip.LogName) {
 		s.announcedLogName.Store(log)
 		s.gossip.AnnounceLeadership(term, log)
 	}
 	c.GossipMembers = func() []gossip.Member { return s.gossip.Members() }
 	c.OnDrained = func() { s.stopAfterDrain() }
-	s.coordinator, err = coordinator.New(c)
-	if err != nil {
-		return err
-	}
-	s.grpcServer = grpc.NewServer(slices.Concat(s.coordinator.ServerOptions(), grpcMetricsOptions(s.grpcMetrics), s.limitConnections(), credentialOptions)...)
-	pb.RegisterIdentityServiceServer(s.coordinator.Register(s.grpcServer), &identityService{server: s, signer: signer})
-	return s.startGossip(addresses)
+	return c
 }
 
 // close releases the resources that the open method has acquired.
@@ -213,6 +229,7 @@ func (c Config) withDefaults() Config {
 	if c.Coordinator.Version == "" {
 		c.Coordinator.Version = c.Version
 	}
+
 	if host, _, err := net.SplitHostPort(c.ListenAddr); err == nil && c.GossipAddr == "" {
 		c.GossipAddr = net.JoinHostPort(host, "0")
 	}
@@ -224,13 +241,18 @@ func (c Config) validate() error {
 	if err := errors.Join(checkAddress("Listen (--listen)", c.ListenAddr), checkAddress("Gossip (--gossip)", c.GossipAddr)); err != nil {
 		return err
 	}
-	return errors.Join(identity.CheckExposure(identity.Coordinator, c.TLS.Set(), c.GossipKeyFile != "", c.Insecure, c.ListenAddr, c.GossipAddr),
-		c.TelemetryAddrs.Check(c.TLS.Set(), c.Insecure))
+
+	hasTLS, hasGossipKey := c.TLS.Set(), c.GossipKeyFile != ""
+	return errors.Join(
+		identity.CheckExposure(identity.Coordinator, hasTLS, hasGossipKey, c.Insecure, c.ListenAddr, c.GossipAddr),
+		c.TelemetryAddrs.Check(hasTLS, c.Insecure),
+	)
 }
 
 // warnIfExposed logs a warning about unprotected addresses, which are allowed only because Insecure is set.
 func (c Config) warnIfExposed() {
-	if exposure := identity.ExposureWarning(identity.Coordinator, c.TLS.Set(), c.GossipKeyFile != "", c.ListenAddr, c.GossipAddr); exposure != "" {
+	hasTLS, hasGossipKey := c.TLS.Set(), c.GossipKeyFile != ""
+	if exposure := identity.ExposureWarning(identity.Coordinator, hasTLS, hasGossipKey, c.ListenAddr, c.GossipAddr); exposure != "" {
 		c.Logger.Warn(exposure + ", as --insecure says")
 	}
 }
@@ -242,62 +264,82 @@ func checkAddress(name, address string) error {
 	return nil
 }
 
-// setUpCredentials returns the credentials for serving and for dialling other coordinators. It also returns
-// the signer of certificates, or nil without CAKey.
-func (s *Server) setUpCredentials() ([]grpc.ServerOption, []grpc.DialOption, *identity.Signer, error) {
-	if !s.config.TLS.Set() {
-		if s.config.CAKeyFile != "" {
-			return nil, nil, nil, errors.New("--tls-ca-key also needs --tls-cert, --tls-key and --tls-ca")
-		}
-		if s.config.Insecure {
-			return nil, nil, nil, nil
-		}
-		return []grpc.ServerOption{grpc.Creds(identity.SameUserCredentials())}, []grpc.DialOption{
-			grpc.WithTransportCredentials(identity.SameUserCredentials()),
-		}, nil, nil
+// authentication holds the means by which a coordinator authenticates connections. The zero value authenticates nobody.
+type authentication struct {
+	serverOptions   []grpc.ServerOption
+	peerDialOptions []grpc.DialOption // for calls to other coordinators
+	signer          *identity.Signer  // nil without Config.CAKeyFile
+}
+
+// setUpAuthentication chooses how to authenticate connections. Without TLS, the coordinator accepts only its own Unix
+// user, unless Config.Insecure is set.
+func (s *Server) setUpAuthentication() (authentication, error) {
+	switch {
+	case s.config.TLS.Set():
+		return s.setUpTLS()
+	case s.config.CAKeyFile != "":
+		return authentication{}, errors.New("--tls-ca-key also needs --tls-cert, --tls-key and --tls-ca")
+	case s.config.Insecure:
+		return authentication{}, nil
 	}
-	s.renewOwnCertificateIfDue()
+	return authentication{
+		serverOptions:   []grpc.ServerOption{grpc.Creds(identity.SameUserCredentials())},
+		peerDialOptions: []grpc.DialOption{grpc.WithTransportCredentials(identity.SameUserCredentials())},
+	}, nil
+}
+
+// setUpTLS loads the coordinator's certificate into s.certReloader, and returns the credentials for mutual TLS.
+func (s *Server) setUpTLS() (authentication, error) {
+	s.renewOwnCertificateIfDue() // it may have expired while the coordinator was down
 	reloader, err := identity.OpenReloader(s.config.TLS)
 	if err != nil {
-		return nil, nil, nil, err
+		return authentication{}, err
 	}
 	if err := reloader.RequireOwnRole(identity.Coordinator); err != nil {
-		return nil, nil, nil, err
+		return authentication{}, err
 	}
+
 	reloader.StartLogging(s.config.Logger)
 	s.certReloader = reloader
 	s.config.Coordinator.Bans = reloader.Bans()
 	s.config.Coordinator.CertificateExpiry = reloader.ExpiresAt
+
 	var signer *identity.Signer
 	if s.config.CAKeyFile != "" {
 		if signer, err = reloader.NewSigner(s.config.CAKeyFile, s.config.CertValidity); err != nil {
-			return nil, nil, nil, err
+			return authentication{}, err
 		}
 	}
-	// Turn off gRPC's read buffer. TLS already buffers its input, so a second buffer would only waste 32 KiB per
-	// connection.
-	return []grpc.ServerOption{grpc.Creds(reloader.ServerCredentials()), grpc.ReadBufferSize(0)},
-		[]grpc.DialOption{grpc.WithTransportCredentials(reloader.ClientCredentials(identity.Coordinator))}, signer, nil
+	return authentication{
+		// TLS already buffers its input, so gRPC's read buffer would only waste 32 KiB per connection.
+		serverOptions:   []grpc.ServerOption{grpc.Creds(reloader.ServerCredentials()), grpc.ReadBufferSize(0)},
+		peerDialOptions: []grpc.DialOption{grpc.WithTransportCredentials(reloader.ClientCredentials(identity.Coordinator))},
+		signer:          signer,
+	}, nil
 }
 
 // openStore opens the store or its default folder, and tests that it can hold a log.
 func (s *Server) openStore() (err error) {
-	switch where := s.config.StoreURL; {
-	case where == "":
+	switch {
+	case s.config.StoreURL == "":
 		err = s.createDefaultStoreDir()
-	case !location.IsURL(where):
-		s.config.StoreURL, err = filepath.Abs(where) // make the path absolute, since workers may open it too
+	case !location.IsURL(s.config.StoreURL):
+		s.config.StoreURL, err = filepath.Abs(s.config.StoreURL) // workers may open it from another directory
 	}
 	if err != nil {
 		return err
 	}
+
+	// A temporary store is new and empty, so it needs none of the checks below.
 	if s.tempStoreDir != "" {
 		folder, err := store.OpenScratch(s.tempStoreDir)
-		if err == nil {
-			s.store = folder
+		if err != nil {
+			return err
 		}
-		return err
+		s.store = folder
+		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), openStoreTimeout)
 	defer cancel()
 	opened, err := s.config.OpenStore(ctx, s.config.StoreURL)
@@ -305,29 +347,33 @@ func (s *Server) openStore() (err error) {
 		return err
 	}
 	s.store = opened
+
 	if err := log.CheckFormat(ctx, s.store); err != nil {
 		return fmt.Errorf("%s: %w", location.Redacted(s.config.StoreURL), err)
 	}
 	if err := s.checkStoreTLSRequirement(ctx); err != nil {
 		return err
 	}
-	if err = store.Check(ctx, s.store); err != nil && !errors.Is(err, store.ErrUnfit) {
+	if err := store.Check(ctx, s.store); err != nil {
+		if errors.Is(err, store.ErrUnfit) {
+			return err
+		}
 		// The error may be temporary, so only log it and start anyway.
 		s.config.Logger.Warn("the store could not be tested", "error", err)
-		return nil
 	}
-	return err
+	return nil
 }
 
 // createDefaultStoreDir creates the default folder for the store.
 func (s *Server) createDefaultStoreDir() error {
 	_, port, err := net.SplitHostPort(s.config.ListenAddr)
-	// The port differs at each start, so a folder can't be named after it. Use a temporary folder.
+	// With port 0, the real port differs at each start, so a folder can't be named after it. Use a temporary folder.
 	if err == nil && port == "0" {
 		s.tempStoreDir, err = os.MkdirTemp("", "millrace-coordinator-")
 		s.config.StoreURL = s.tempStoreDir
 		return err
 	}
+
 	s.config.StoreURL, err = store.MakeStateFolder(port)
 	if err != nil {
 		return fmt.Errorf("there is no default folder for the store: %w; set --store", err)
@@ -338,12 +384,18 @@ func (s *Server) createDefaultStoreDir() error {
 // startGossip starts gossip, and advertises the addresses.
 func (s *Server) startGossip(addresses []string) (err error) {
 	s.gossip, err = gossip.Start(context.Background(), gossip.Config{
-		Name: s.gossipID.name, Incarnation: s.gossipID.incarnation, Role: gossip.Coordinator, SeedAddresses: s.config.JoinAddrs,
+		Name:             s.gossipID.name,
+		Incarnation:      s.gossipID.incarnation,
+		Role:             gossip.Coordinator,
+		SeedAddresses:    s.config.JoinAddrs,
 		BindAddress:      s.config.GossipAddr,
 		AdvertiseAddress: gossip.HostFromAddress(s.config.AdvertiseAddr),
 		KeyFile:          s.config.GossipKeyFile,
 		TimingProfile:    s.config.GossipProfile,
-		GRPCAddresses:    addresses, Version: s.config.Version, Logger: s.config.Logger, RequireSameUser: !s.config.TLS.Set() && !s.config.Insecure,
+		GRPCAddresses:    addresses,
+		Version:          s.config.Version,
+		Logger:           s.config.Logger,
+		RequireSameUser:  !s.config.TLS.Set() && !s.config.Insecure,
 	})
 	if err != nil {
 		return fmt.Errorf("gossip: %w", err)

@@ -30,8 +30,8 @@ import (
 // testTimeout limits every wait in a test.
 const testTimeout = 30 * time.Second
 
-// loopbackConfig returns a config that listens only on the loopback interface. It uses the gossip profile "lan", because
-// the profile "local" wrongly declares members dead on a busy machine.
+// loopbackConfig returns a config that listens only on the loopback interface. It uses the gossip profile "lan",
+// because the profile "local" wrongly declares members dead on a busy machine.
 func loopbackConfig() Config {
 	return Config{ListenAddr: "127.0.0.1:0", Version: "4.5.6", GossipProfile: "lan", Logger: slog.New(slog.DiscardHandler)}
 }

@@ -11,12 +11,13 @@ import (
 	"github.com/millrace/millrace/internal/cluster/gossip"
 )
 
-// checkStoreTLSRequirement returns an error if TLS is off, but the store belongs to a cluster that uses certificates. Without
-// this check, a forgotten flag would show all jobs to everyone.
+// checkStoreTLSRequirement returns an error if TLS is off, but the store belongs to a cluster that uses certificates.
+// Without this check, a forgotten flag would show all jobs to everyone.
 func (s *Server) checkStoreTLSRequirement(ctx context.Context) error {
 	if s.config.TLS.Set() || s.config.Insecure {
 		return nil
 	}
+
 	requiresTLS, err := log.RequiresTLS(ctx, s.store)
 	if requiresTLS {
 		return fmt.Errorf("the jobs in %s belong to a cluster with certificates, and everyone could read them here: "+
@@ -25,8 +26,8 @@ func (s *Server) checkStoreTLSRequirement(ctx context.Context) error {
 	return err
 }
 
-// checkAdvertisedAddressFree returns an error if another coordinator already uses the advertised address. It runs before this
-// process listens, so any answer comes from another process.
+// checkAdvertisedAddressFree returns an error if another coordinator already uses the advertised address. It runs
+// before this process listens, so any answer comes from another process.
 func (s *Server) checkAdvertisedAddressFree(peerDialOptions []grpc.DialOption) error {
 	if s.config.AdvertiseAddr == "" {
 		return nil // this process advertises the address that it binds, so no other process can have it

@@ -23,33 +23,36 @@ func newGRPCMetrics() *grpcprometheus.ServerMetrics {
 // grpcMetricsOptions returns the server options that record metrics of calls.
 func grpcMetricsOptions(metrics *grpcprometheus.ServerMetrics) []grpc.ServerOption {
 	return []grpc.ServerOption{
-		grpc.ChainUnaryInterceptor(metrics.UnaryServerInterceptor()), grpc.ChainStreamInterceptor(metrics.StreamServerInterceptor()),
+		grpc.ChainUnaryInterceptor(metrics.UnaryServerInterceptor()),
+		grpc.ChainStreamInterceptor(metrics.StreamServerInterceptor()),
 	}
 }
 
 // TelemetryServer returns the server for metrics and profiles.
 func (s *Server) TelemetryServer() *export.Server { return s.telemetryServer }
 
-// metricsCollector gives the coordinator's metrics to Prometheus.
+// metricsCollector exports the coordinator's metrics to Prometheus.
 type metricsCollector struct{ coordinator *coordinator.Coordinator }
 
 // Describe sends no descriptors, because the set of metrics depends on whether this coordinator leads.
 func (metricsCollector) Describe(chan<- *prometheus.Desc) {}
 
 // Collect sends the current metrics.
-func (c metricsCollector) Collect(to chan<- prometheus.Metric) {
-	all, err := c.coordinator.Metrics()
+func (c metricsCollector) Collect(out chan<- prometheus.Metric) {
+	metrics, err := c.coordinator.Metrics()
 	if err != nil {
-		to <- prometheus.NewInvalidMetric(prometheus.NewInvalidDesc(err), err)
+		out <- prometheus.NewInvalidMetric(prometheus.NewInvalidDesc(err), err)
 	}
-	for _, m := range all {
+
+	for _, m := range metrics {
 		kind := prometheus.GaugeValue
 		if strings.HasSuffix(m.Name, "_total") {
 			kind = prometheus.CounterValue
 		}
-		names := m.LabelPair[:len(m.LabelPair)/2]
-		values := m.LabelPair[len(m.LabelPair)/2:]
-		to <- prometheus.MustNewConstMetric(prometheus.NewDesc("millrace_"+m.Name, m.Help, names, nil), kind, m.Value, values...)
+		labelCount := len(m.LabelPair) / 2
+		labelNames, labelValues := m.LabelPair[:labelCount], m.LabelPair[labelCount:]
+		desc := prometheus.NewDesc("millrace_"+m.Name, m.Help, labelNames, nil)
+		out <- prometheus.MustNewConstMetric(desc, kind, m.Value, labelValues...)
 	}
 }
 
@@ -61,19 +64,22 @@ type logLatencyStore struct {
 
 func newLogWriteHistogram() prometheus.Histogram {
 	return prometheus.NewHistogram(prometheus.HistogramOpts{
-		Name: "millrace_log_write_seconds", Help: "How long the store takes to write an entry of the ledger's log: clients wait for it.",
+		Name:    "millrace_log_write_seconds",
+		Help:    "How long the store takes to write an entry of the ledger's log: clients wait for it.",
 		Buckets: prometheus.ExponentialBuckets(0.001, 4, 8), // 1 ms to 16 s
 	})
 }
 
-// Create creates an object.
+// Create creates an object, and records the latency if the object is a log entry.
 func (s logLatencyStore) Create(ctx context.Context, name string, content io.Reader) error {
 	if _, isEntry := consensus.ParseEntryName(name); !isEntry {
 		return s.Store.Create(ctx, name, content)
 	}
-	began := time.Now()
-	defer func() { s.writeLatency.Observe(time.Since(began).Seconds()) }()
-	return s.Store.Create(ctx, name, content)
+
+	startedAt := time.Now()
+	err := s.Store.Create(ctx, name, content)
+	s.writeLatency.Observe(time.Since(startedAt).Seconds())
+	return err
 }
 
 // Spare returns the free space of the wrapped store.

@@ -17,6 +17,7 @@ func (s *Server) configureWorkerRestrictions() (err error) {
 	if !c.TLS.Set() {
 		return nil
 	}
+
 	path := cmp.Or(c.LeaseKeyFile, filepath.Join(filepath.Dir(c.TLS.Key), "lease.key"))
 	s.leaseKeys, err = gossip.OpenKeyFile("lease", path, c.Logger)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -27,6 +28,7 @@ func (s *Server) configureWorkerRestrictions() (err error) {
 	if err != nil {
 		return err
 	}
+
 	c.Coordinator.LeaseKeys = s.leaseKeys.Keys
 	c.Coordinator.PrivateStore = !c.ShareStore
 	return nil

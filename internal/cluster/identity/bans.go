@@ -15,7 +15,7 @@ import (
 // closes them. The zero value bans no name. It is safe for concurrent use.
 type Bans struct {
 	mu          sync.RWMutex
-	sortedNames []string // sorted
+	sortedNames []string
 	openConns   map[*trackedConn]bool
 }
 
@@ -27,9 +27,10 @@ func (b *Bans) Set(names []string) (closed int) {
 	if slices.Equal(names, b.sortedNames) {
 		return 0
 	}
+
 	b.sortedNames = slices.Clone(names)
 	for c := range b.openConns {
-		if b.checkLocked(c.peer) != nil {
+		if err := b.checkLocked(c.peer); err != nil {
 			delete(b.openConns, c)
 			closed++
 			go c.Close() // close in the background, because a TLS close writes to the peer and can block
@@ -78,14 +79,16 @@ func (b *Bans) trackConn(c net.Conn, p Peer) (net.Conn, error) {
 	if err := b.checkLocked(p); err != nil {
 		return nil, err
 	}
+
 	if b.openConns == nil {
 		b.openConns = map[*trackedConn]bool{}
 	}
-	tracked := &trackedConn{c, p, b}
+	tracked := &trackedConn{Conn: c, peer: p, bans: b}
 	b.openConns[tracked] = true
 	return tracked, nil
 }
 
+// trackedConn is a server's connection to an authenticated peer, which Bans closes if the peer is banned.
 type trackedConn struct {
 	net.Conn
 	peer Peer

@@ -29,7 +29,15 @@ import (
 	"github.com/millrace/millrace/internal/base/mtls"
 )
 
-// The files in an Own's folder, besides ca.crt. A worker's folder uses the same names as a login.
+// This file manages the certificate of a worker or a person who has joined the cluster with a token:
+//
+//  1. OpenCertStore saves the token's own certificate, whose only permission is to request another one.
+//  2. The first call of RenewIfDue generates a key, and asks a coordinator to sign a regular certificate for it.
+//  3. Later calls of RenewIfDue replace the key and the certificate in the same way, about once a day.
+//
+// Each renewal also updates the cluster's CAs, gossip keys and addresses.
+
+// The files in a CertStore's folder, besides ca.crt. A worker's folder uses the same names as a login.
 const (
 	keyPairFile      = login.KeyPairFile
 	gossipKeysFile   = "gossip.key"
@@ -40,7 +48,8 @@ const (
 const renewTimeout = 5 * time.Second
 
 // maxRenewalAge is the age at which a certificate from a token is renewed, however long it remains valid. Renewing
-// early means that a holder can stay away for almost the whole lifetime after any use.
+// early means that the certificate stays valid for almost its whole lifetime after any use, even if its holder is
+// offline.
 const maxRenewalAge = 24 * time.Hour
 
 // CoordinatorConn is a connection to a coordinator that can be closed.
@@ -54,12 +63,12 @@ type CoordinatorConn interface {
 type CertStore struct {
 	dir      string
 	inMemory *memoryBackend // if set, the files are kept here instead of in dir; see NewInMemoryCertStore
-	renewMu  sync.Mutex     // serializes Refresh
+	renewMu  sync.Mutex     // serializes RenewIfDue
 }
 
-// OpenCertStore opens the certificate in a folder, and creates the folder if necessary. If a token is given, it normally
-// replaces the folder's certificate. But an unexpired certificate is kept in two cases: if the token has expired,
-// or if the certificate is from the same cluster and newer than the token.
+// OpenCertStore opens the certificate in a folder, and creates the folder if necessary. If a token is given, it
+// normally replaces the folder's certificate. But an unexpired certificate is kept in two cases: if the token has
+// expired, or if the certificate is from the same cluster and newer than the token.
 func OpenCertStore(dir string, token *Token) (*CertStore, error) {
 	if err := durable.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
@@ -68,14 +77,17 @@ func OpenCertStore(dir string, token *Token) (*CertStore, error) {
 	if token == nil {
 		return s, nil
 	}
-	content, errExpired := token.CredentialFiles()
-	if cert, err := s.readCertificate(); err == nil && time.Now().Before(cert.NotAfter) && (errExpired != nil || token.isSupersededBy(cert)) {
+
+	files, tokenErr := token.CredentialFiles() // fails if the token has expired
+	cert, err := s.readCertificate()
+	hasValidCert := err == nil && time.Now().Before(cert.NotAfter)
+	if hasValidCert && (tokenErr != nil || token.isSupersededBy(cert)) {
 		return s, nil
 	}
-	if errExpired != nil {
-		return nil, errExpired
+	if tokenErr != nil {
+		return nil, tokenErr
 	}
-	return s, s.saveFiles(content)
+	return s, s.saveFiles(files)
 }
 
 // TLSFiles returns the paths of the certificate, its key and the CAs.
@@ -90,7 +102,7 @@ func (s *CertStore) GossipKeyFile() string {
 	return path
 }
 
-// CoordinatorAddresses are the coordinators' addresses at the last renewal, each as HOST:PORT.
+// CoordinatorAddresses returns the coordinators' addresses at the last renewal, each as HOST:PORT.
 func (s *CertStore) CoordinatorAddresses() []string {
 	text, _ := s.readFile(coordinatorsFile) // ignore the error, because the file doesn't exist before the first renewal
 	return strings.Fields(string(text))
@@ -119,16 +131,18 @@ func (s *CertStore) readCertificate() (*x509.Certificate, error) {
 // thirds of its lifetime if that is sooner.
 func renewalDueAt(cert *x509.Certificate) time.Time {
 	issued := cert.NotBefore.Add(clockSkewAllowance)
-	return issued.Add(min(maxRenewalAge, cert.NotAfter.Sub(issued)/3*2))
+	lifetime := cert.NotAfter.Sub(issued)
+	return issued.Add(min(maxRenewalAge, lifetime/3*2))
 }
 
 // RenewIfDue requests a new certificate and the coordinators' addresses if the current certificate is still a token, or
-// if its renewalDueAt has passed. The name matters only when a worker's token is exchanged: it becomes the new
-// certificate's name. If the renewal fails while the current certificate is still usable, Refresh logs the error
+// is due for renewal. The name matters only when a worker's token is exchanged: it becomes the new
+// certificate's name. If the renewal fails while the current certificate is still usable, RenewIfDue logs the error
 // and returns nil.
 func (s *CertStore) RenewIfDue(ctx context.Context, name string, log *slog.Logger, dial func() (CoordinatorConn, error)) error {
 	s.renewMu.Lock()
 	defer s.renewMu.Unlock()
+
 	cert, err := s.readCertificate()
 	if err != nil {
 		return err
@@ -138,15 +152,17 @@ func (s *CertStore) RenewIfDue(ctx context.Context, name string, log *slog.Logge
 	if !isToken && now.Before(renewalDueAt(cert)) {
 		return nil
 	}
+
 	renewed, err := s.requestCertificate(ctx, name, dial)
-	if err == nil {
-		log.Info("certificate renewed", "name", renewed.Subject.CommonName, "expires", renewed.NotAfter)
+	if err != nil {
+		if isToken || now.After(cert.NotAfter) {
+			return err
+		}
+		log.Warn("certificate not renewed; using the current one for now",
+			"name", cert.Subject.CommonName, "expires", cert.NotAfter, "error", err)
 		return nil
 	}
-	if isToken || now.After(cert.NotAfter) {
-		return err
-	}
-	log.Warn("certificate not renewed; using the current one for now", "name", cert.Subject.CommonName, "expires", cert.NotAfter, "error", err)
+	log.Info("certificate renewed", "name", renewed.Subject.CommonName, "expires", renewed.NotAfter)
 	return nil
 }
 
@@ -160,6 +176,7 @@ func (s *CertStore) requestCertificate(ctx context.Context, name string, dial fu
 	if err != nil {
 		return nil, err
 	}
+
 	conn, err := dial()
 	if err != nil {
 		return nil, err
@@ -171,12 +188,13 @@ func (s *CertStore) requestCertificate(ctx context.Context, name string, dial fu
 	if err != nil {
 		return nil, api.AsError(err)
 	}
-	content, err := encodeCredentialFiles(key, response.GetCertificate(), response.GetAuthorities(), response.GetGossipKeys())
+
+	files, err := encodeCredentialFiles(key, response.GetCertificate(), response.GetAuthorities(), response.GetGossipKeys())
 	if err != nil {
 		return nil, err
 	}
-	content[coordinatorsFile] = []byte(strings.Join(response.GetCoordinators(), "\n"))
-	if err := s.saveFiles(content); err != nil {
+	files[coordinatorsFile] = []byte(strings.Join(response.GetCoordinators(), "\n"))
+	if err := s.saveFiles(files); err != nil {
 		return nil, fmt.Errorf("the new certificate: %w", err)
 	}
 	return s.readCertificate()
@@ -192,26 +210,33 @@ func encodeCredentialFiles(key crypto.PrivateKey, cert, authorities, gossipKeys 
 	return CredentialFiles{keyPairFile: pair, mtls.CAFile: authorities, gossipKeysFile: gossipKeys}, nil
 }
 
-// saveFiles validates the content and writes its files. The certificate is written last. A file whose new content is
-// empty is removed.
-func (s *CertStore) saveFiles(c CredentialFiles) error {
-	keys, err := c.parseKeys(s.TLSFiles())
+// saveFiles validates the files and writes them. The certificate is written last.
+func (s *CertStore) saveFiles(files CredentialFiles) error {
+	keys, err := files.parseKeys(s.TLSFiles())
 	if err != nil {
 		return err
 	}
 	if s.inMemory != nil {
-		s.inMemory.replaceFiles(c, keys)
+		s.inMemory.replaceFiles(files, keys)
 		return nil
 	}
+
 	for _, name := range []string{coordinatorsFile, gossipKeysFile, mtls.CAFile, keyPairFile} {
-		if path := filepath.Join(s.dir, name); len(c[name]) > 0 {
-			err = durable.WriteFile(path, c[name], 0o600, durable.Replace)
-		} else if err = os.Remove(path); errors.Is(err, fs.ErrNotExist) {
-			err = nil
-		}
-		if err != nil {
+		if err := writeOrRemoveFile(filepath.Join(s.dir, name), files[name]); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// writeOrRemoveFile durably replaces a private file, or removes it if the new content is empty.
+func writeOrRemoveFile(path string, content []byte) error {
+	if len(content) > 0 {
+		return durable.WriteFile(path, content, 0o600, durable.Replace)
+	}
+	if err := os.Remove(path); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
+
 }

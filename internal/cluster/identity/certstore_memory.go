@@ -7,7 +7,7 @@ import (
 	"github.com/millrace/millrace/internal/base/mtls"
 )
 
-// CredentialFiles maps the names of the files in an Own folder to their bytes. It includes private keys, and is never
+// CredentialFiles maps the names of a CertStore's files to their content. It includes private keys, and is never
 // modified.
 type CredentialFiles map[string][]byte
 
@@ -26,23 +26,25 @@ func (c CredentialFiles) parseKeys(paths Files) (*mtls.Keys, error) {
 	return paths.Parse(c[keyPairFile], c[keyPairFile], c[mtls.CAFile])
 }
 
-// memoryBackend holds the files of an Own that has no folder on disk.
+// memoryBackend holds the files of a CertStore that has no folder on disk.
 type memoryBackend struct {
 	reloader  *Reloader
 	files     CredentialFiles // guarded by the reloader's mutex
 	onRenewal func(CredentialFiles)
 }
 
-// NewInMemoryCertStore returns an Own that keeps its files in memory, and a Reloader for its certificate. The optional
-// callback `renewed` receives the new content after each renewal.
-func NewInMemoryCertStore(c CredentialFiles, onRenewal func(CredentialFiles)) (*CertStore, *Reloader, error) {
+// NewInMemoryCertStore returns a CertStore that keeps its files in memory, and a Reloader for its certificate. The
+// optional callback onRenewal receives the new files after each renewal.
+func NewInMemoryCertStore(files CredentialFiles, onRenewal func(CredentialFiles)) (*CertStore, *Reloader, error) {
 	s := &CertStore{}
-	keys, err := c.parseKeys(s.TLSFiles())
+	keys, err := files.parseKeys(s.TLSFiles())
 	if err != nil {
 		return nil, nil, err
 	}
-	s.inMemory = &memoryBackend{&Reloader{log: slog.Default(), loadedKeys: keys}, c, onRenewal}
-	return s, s.inMemory.reloader, nil
+
+	reloader := &Reloader{log: slog.Default(), loadedKeys: keys}
+	s.inMemory = &memoryBackend{reloader: reloader, files: files, onRenewal: onRenewal}
+	return s, reloader, nil
 }
 
 func (m *memoryBackend) readFile(name string) []byte {
@@ -51,12 +53,14 @@ func (m *memoryBackend) readFile(name string) []byte {
 	return m.files[name]
 }
 
-func (m *memoryBackend) replaceFiles(c CredentialFiles, keys *mtls.Keys) {
+// replaceFiles stores renewed files, and makes the reloader use their keys for new connections.
+func (m *memoryBackend) replaceFiles(files CredentialFiles, keys *mtls.Keys) {
 	if m.onRenewal != nil {
-		m.onRenewal(c)
+		m.onRenewal(files)
 	}
+
 	m.reloader.mu.Lock()
 	defer m.reloader.mu.Unlock()
-	m.files = c
+	m.files = files
 	m.reloader.loadedKeys = keys
 }

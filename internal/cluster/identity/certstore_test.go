@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// mustRenewIfDue calls Refresh against the server at an address.
+// mustRenewIfDue calls RenewIfDue against the server at an address.
 func mustRenewIfDue(t *testing.T, o *CertStore, address, name string) {
 	t.Helper()
 	if err := tryRenewIfDue(t, o, address, name); err != nil {
@@ -134,7 +134,7 @@ func TestCertStore_ExpiredTokenKeepsValidCertificate(t *testing.T) {
 	wantError(t, tryRenewIfDue(t, o, address, ""), "was signed by", "use certificates of one CA")
 }
 
-// If renewal fails, Refresh returns an error for a process that has only a token, but not for a process whose
+// If renewal fails, RenewIfDue returns an error for a process that has only a token, but not for a process whose
 // certificate is still valid.
 func TestCertStore_FailedRenewalIsIgnoredWhileCertificateIsValid(t *testing.T) {
 	dir := newCA(t)

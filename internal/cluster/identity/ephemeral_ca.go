@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// ephemeralCAValidity is how long a Throwaway's certificates are valid. It is longer than any run takes.
+// ephemeralCAValidity is how long an EphemeralCA's certificates are valid. It is longer than any run takes.
 const ephemeralCAValidity = 365 * 24 * time.Hour
 
 // EphemeralCA is a certificate authority whose key exists only in this process.
@@ -27,18 +27,20 @@ func NewEphemeralCA() (*EphemeralCA, error) {
 
 // IssueWorkerCredentials returns a new key and certificate for NewInMemoryCertStore.
 func (ca *EphemeralCA) IssueWorkerCredentials(name string) (CredentialFiles, error) {
-	c, err := newUnsignedCertificate("worker", []Role{Worker}, nil, ephemeralCAValidity)
+	cert, err := newUnsignedCertificate("worker", []Role{Worker}, nil, ephemeralCAValidity)
 	if err != nil {
 		return nil, err
 	}
-	c.Subject.CommonName = name // the name is not used for a file, so it needs no check
+	cert.Subject.CommonName = name // the name is not used for a file, so it needs no check
+
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, err
 	}
-	der, err := ca.sign(c, key.Public())
+	der, err := ca.sign(cert, key.Public())
 	if err != nil {
 		return nil, err
 	}
-	return encodeCredentialFiles(key, der, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.cert.Raw}), nil)
+	caPEM := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.cert.Raw})
+	return encodeCredentialFiles(key, der, caPEM, nil)
 }

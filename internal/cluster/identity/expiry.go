@@ -19,11 +19,12 @@ func (r *Reloader) ExpiresAt() time.Time { return r.loadLatestKeys().Cert.Leaf.N
 // ExpiresSoon returns when the certificate in a file expires, and whether it is in the last tenth of its lifetime.
 // Renewal is due well before that, so a user who is warned can always renew. An unreadable file reports false.
 func ExpiresSoon(certFile string) (expiresAt time.Time, soon bool) {
-	c, err := readLeafCertificate(certFile)
+	cert, err := readLeafCertificate(certFile)
 	if err != nil {
 		return time.Time{}, false
 	}
-	return c.NotAfter, time.Until(c.NotAfter) <= c.NotAfter.Sub(c.NotBefore)/10
+	lifetime := cert.NotAfter.Sub(cert.NotBefore)
+	return cert.NotAfter, time.Until(cert.NotAfter) <= lifetime/10
 }
 
 // onExpiryTimer reloads the certificate and warns if it expires soon. It runs on a timer, because checking during
@@ -45,14 +46,16 @@ func (r *Reloader) warnIfExpiring(now time.Time) {
 		r.log.Warn(message+": issue a new one; it is reloaded automatically",
 			"name", cert.Subject.CommonName, "file", r.files.Cert, "expires", cert.NotAfter)
 	}
+
 	nextCheck := expiryCheckInterval
 	switch {
 	case remaining <= 0:
 		warn("own certificate has expired, and new connections fail")
-	case remaining <= ExpiryWarningPeriod && !mtls.PeerOf(cert).Has(Newcomer): // don't warn about a token, which is about to be exchanged for a certificate
+	case remaining <= ExpiryWarningPeriod && !mtls.PeerOf(cert).Has(Newcomer): // a token is about to be exchanged anyway
 		warn("own certificate expires soon")
 		nextCheck = min(nextCheck, remaining+time.Second)
 	}
+
 	if r.expiryTimer == nil {
 		r.expiryTimer = time.AfterFunc(nextCheck, r.onExpiryTimer)
 	} else {

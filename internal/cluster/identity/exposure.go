@@ -22,40 +22,46 @@ func CheckExposure(role Role, hasTLS, hasGossipKey, insecure bool, addresses ...
 	if insecure || risks == "" {
 		return nil
 	}
+
 	var remedies []string
 	if !hasTLS {
-		remedies = append(remedies, "--tls-cert, --tls-key and --tls-ca (millrace admin certs makes them)")
+		certFlags := "--tls-cert, --tls-key and --tls-ca (millrace admin certs makes them)"
 		if role == Worker {
-			remedies[0] = "a --token (millrace admin token create makes it), or " + remedies[0]
+			remedies = append(remedies, "a --token (millrace admin token create makes it), or "+certFlags)
 		} else {
-			remedies[0] = "--pki, or " + remedies[0]
+			remedies = append(remedies, "--pki, or "+certFlags)
 		}
 	}
 	if !hasGossipKey {
 		remedies = append(remedies, "--gossip-key-file")
 	}
-	instead := "listen"
+
+	loopbackAction := "listen"
 	if role == Worker {
-		instead = "join a cluster"
+		loopbackAction = "join a cluster"
 	}
-	return fmt.Errorf("%s: give %s, or %s on 127.0.0.1, or accept the risk with --insecure", risks, strings.Join(remedies, " and "), instead)
+	return fmt.Errorf("%s: give %s, or %s on 127.0.0.1, or accept the risk with --insecure",
+		risks, strings.Join(remedies, " and "), loopbackAction)
 }
 
 // ExposureWarning describes what an attacker could do at the first address that isn't loopback. It returns "" if all
 // addresses are loopback, or if both TLS and a gossip key are in use.
 func ExposureWarning(role Role, hasTLS, hasGossipKey bool, addresses ...string) string {
-	i := slices.IndexFunc(addresses, func(listen string) bool { return !isLoopbackHost(hostFromAddress(listen)) })
-	if hasTLS && hasGossipKey || i < 0 {
+	firstExposed := slices.IndexFunc(addresses, func(listen string) bool { return !isLoopbackHost(hostFromAddress(listen)) })
+	isProtected := hasTLS && hasGossipKey
+	if isProtected || firstExposed < 0 {
 		return ""
 	}
-	subject := "listening on " + addresses[i]
+
+	subject := "listening on " + addresses[firstExposed]
 	withoutTLS := "act as a client or a worker: submit jobs, which run programs and read files, and read their results"
 	withoutKey := "join the cluster's gossip and impersonate any worker"
 	if role == Worker {
-		subject = "a worker on " + cmp.Or(hostFromAddress(addresses[i]), "all addresses")
+		subject = "a worker on " + cmp.Or(hostFromAddress(addresses[firstExposed]), "all addresses")
 		withoutTLS = "impersonate a coordinator, and make workers run programs and read and write files"
 		withoutKey = "join the cluster's gossip and impersonate any member"
 	}
+
 	var risks []string
 	if !hasTLS {
 		risks = append(risks, withoutTLS)
@@ -79,6 +85,9 @@ func IsLoopbackAddress(addresses string) bool {
 }
 
 func isLoopbackHost(host string) bool {
-	a, err := netip.ParseAddr(host)
-	return host == "localhost" || err == nil && a.Unmap().IsLoopback()
+	if host == "localhost" {
+		return true
+	}
+	ip, err := netip.ParseAddr(host)
+	return err == nil && ip.Unmap().IsLoopback()
 }

@@ -16,13 +16,20 @@ import (
 	"github.com/millrace/millrace/internal/base/mtls"
 )
 
-// ServerCredentials wraps the TLS configuration from k.Server as gRPC credentials. Rejected connections are logged
-// with the reason. A plaintext client gets an error that explains how to use TLS.
+// This file wraps gRPC's TLS handshake, so that a rejected client learns the reason instead of seeing a broken
+// connection. The server peeks at the first bytes of each connection:
+//
+//   - A client without TLS receives a minimal plaintext gRPC error that explains how to use TLS.
+//   - Any other client goes through the TLS handshake, and its connection is tracked, so that a ban can close it.
+//
+// After a rejection, the server drains the connection before closing it, so that the error or TLS alert arrives.
+
+// ServerCredentials wraps ServerTLSConfig as gRPC credentials. Rejected connections are logged with the reason.
 func (r *Reloader) ServerCredentials() credentials.TransportCredentials {
-	return &serverCredentials{credentials.NewTLS(r.ServerTLSConfig()), r}
+	return &serverCredentials{TransportCredentials: credentials.NewTLS(r.ServerTLSConfig()), reloader: r}
 }
 
-// ClientCredentials wraps the TLS configuration from k.Client as gRPC credentials.
+// ClientCredentials wraps ClientTLSConfig as gRPC credentials.
 func (r *Reloader) ClientCredentials(serverRoles ...Role) credentials.TransportCredentials {
 	return mtls.ClientCredentials(r.ClientTLSConfig(serverRoles...))
 }
@@ -38,12 +45,8 @@ func (s *serverCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.A
 	if !ok {
 		return s.TransportCredentials.ServerHandshake(c)
 	}
-	peeked := &peekedConn{TCPConn: tcp, inHandshake: true}
-	secured, info, err := s.handshakeOrRejectPlaintext(peeked)
-	peeked.inHandshake = false
-	if err == nil {
-		secured, err = s.reloader.bans.trackConn(secured, mtls.PeerOf(info.(credentials.TLSInfo).State.PeerCertificates[0]))
-	}
+
+	secured, info, err := s.authenticate(tcp)
 	if err != nil && !errors.Is(err, io.EOF) { // EOF comes from a port scan or a health check, so don't log it
 		s.reloader.logRejection(c.RemoteAddr(), err)
 		drainAndClose(tcp)
@@ -51,24 +54,34 @@ func (s *serverCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.A
 	return secured, info, err
 }
 
-func (s *serverCredentials) handshakeOrRejectPlaintext(p *peekedConn) (net.Conn, credentials.AuthInfo, error) {
-	peeked := make([]byte, len(plaintextPrefix))
-	n, err := io.ReadFull(p.TCPConn, peeked)
-	if err != nil {
-		p.TCPConn.Close()
+// authenticate performs the TLS handshake, and registers the connection with the bans. It rejects a plaintext client,
+// and returns io.EOF for a client that sends nothing.
+func (s *serverCredentials) authenticate(tcp *net.TCPConn) (net.Conn, credentials.AuthInfo, error) {
+	prefix := make([]byte, len(plaintextPrefix))
+	if _, err := io.ReadFull(tcp, prefix); err != nil {
+		tcp.Close()
 		return nil, nil, io.EOF
 	}
-	p.peekedBytes = peeked[:n]
-	if string(peeked) == plaintextPrefix {
-		rejectPlaintext(p, codes.Unauthenticated, tlsRequiredMessage)
+	conn := &peekedConn{TCPConn: tcp, peekedBytes: prefix, inHandshake: true}
+	if string(prefix) == plaintextPrefix {
+		rejectPlaintext(conn, codes.Unauthenticated, tlsRequiredMessage)
 		return nil, nil, errors.New("it does not use TLS")
 	}
-	return s.TransportCredentials.ServerHandshake(p)
+
+	secured, info, err := s.TransportCredentials.ServerHandshake(conn)
+	conn.inHandshake = false
+	if err != nil {
+		return secured, info, err
+	}
+
+	client := mtls.PeerOf(info.(credentials.TLSInfo).State.PeerCertificates[0])
+	tracked, err := s.reloader.bans.trackConn(secured, client)
+	return tracked, info, err
 }
 
 // Clone returns a copy.
 func (s *serverCredentials) Clone() credentials.TransportCredentials {
-	return &serverCredentials{s.TransportCredentials.Clone(), s.reloader}
+	return &serverCredentials{TransportCredentials: s.TransportCredentials.Clone(), reloader: s.reloader}
 }
 
 // peekedConn is a connection whose first bytes have been read already. It ignores Close during
@@ -106,17 +119,22 @@ const (
 // drainAndClose drains a connection before it closes it. Closing with unread bytes sends a TCP
 // reset, which can discard our last message.
 func drainAndClose(c *net.TCPConn) {
-	if c.CloseWrite() == nil && c.SetReadDeadline(time.Now().Add(lingerTimeout)) == nil {
-		io.CopyN(io.Discard, c, maxLingerBytes) //nolint:errcheck // the connection is closed either way
+	defer c.Close()
+	if err := c.CloseWrite(); err != nil {
+		return
 	}
-	c.Close()
+	if err := c.SetReadDeadline(time.Now().Add(lingerTimeout)); err != nil {
+		return
+	}
+	io.CopyN(io.Discard, c, maxLingerBytes) //nolint:errcheck // the connection is closed either way
 }
 
 const (
 	// plaintextPrefix is the start of an HTTP/2 connection without TLS.
 	plaintextPrefix = "PRI *"
 	// tlsRequiredMessage is the error message for a client without TLS.
-	tlsRequiredMessage = "this server wants TLS: use a token (millrace login, millrace worker --token), or --pki, or --tls-cert, --tls-key and --tls-ca"
+	tlsRequiredMessage = "this server wants TLS: use a token (millrace login, millrace worker --token), " +
+		"or --pki, or --tls-cert, --tls-key and --tls-ca"
 	// maxPlaintextFrames is how many HTTP/2 frames are read while waiting for a plaintext client's first request.
 	maxPlaintextFrames = 20
 	// maxPlaintextFrameBytes limits the size of a plaintext client's frames. It is the lowest limit that HTTP/2
@@ -127,18 +145,20 @@ const (
 // rejectPlaintext answers a plaintext client's first request with a gRPC error, so that the
 // user sees the message instead of a broken connection.
 func rejectPlaintext(c net.Conn, code codes.Code, message string) {
-	if c.SetDeadline(time.Now().Add(lingerTimeout)) != nil {
+	if err := c.SetDeadline(time.Now().Add(lingerTimeout)); err != nil {
 		return
 	}
+
 	preface := make([]byte, len(http2.ClientPreface))
 	if _, err := io.ReadFull(c, preface); err != nil {
 		return
 	}
 	framer := http2.NewFramer(c, c)
 	framer.SetMaxReadFrameSize(maxPlaintextFrameBytes)
-	if framer.WriteSettings() != nil {
+	if err := framer.WriteSettings(); err != nil {
 		return
 	}
+
 	for range maxPlaintextFrames {
 		frame, err := framer.ReadFrame()
 		if err != nil {

@@ -101,8 +101,8 @@ func captureLog(r *Reloader) *syncBuffer {
 	return b
 }
 
-// startRoleCheckingServer starts a server whose calls require one of the roles, and returns its address. The callback `seen`
-// receives each caller's identity.
+// startRoleCheckingServer starts a server whose calls require one of the roles, and returns its address. The callback
+// onCall receives each caller's identity.
 func startRoleCheckingServer(t *testing.T, creds credentials.TransportCredentials, onCall func(Peer), roles ...Role) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")

@@ -22,6 +22,9 @@ import (
 	"github.com/millrace/millrace/internal/base/mtls"
 )
 
+// This file creates a certificate authority (CA) and issues certificates from its folder, without a coordinator. A
+// certificate's common name is its holder's name, and its organizational units list the holder's roles and groups.
+
 // caKeyFileName is the file name of the CA's private key in the CA's folder.
 const caKeyFileName = "ca.key"
 
@@ -30,7 +33,7 @@ type CAFiles struct{ Cert, Key string }
 
 // CAFilesIn returns the paths that CreateCA writes in a folder.
 func CAFilesIn(dir string) CAFiles {
-	return CAFiles{filepath.Join(dir, mtls.CAFile), filepath.Join(dir, caKeyFileName)}
+	return CAFiles{Cert: filepath.Join(dir, mtls.CAFile), Key: filepath.Join(dir, caKeyFileName)}
 }
 
 // maxNameBytes limits the length of a certificate's name and of its group names.
@@ -55,7 +58,8 @@ func CreateCA(dir string, validity time.Duration) error {
 	if err != nil {
 		return err
 	}
-	return writeCertAndKey(filepath.Join(dir, mtls.CAFile), filepath.Join(dir, caKeyFileName), der, key)
+	files := CAFilesIn(dir)
+	return writeCertAndKey(files.Cert, files.Key, der, key)
 }
 
 // generateCA creates a CA, and returns its DER-encoded certificate and its private key.
@@ -64,37 +68,39 @@ func generateCA(validity time.Duration) ([]byte, *ecdsa.PrivateKey, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	c, err := newCertTemplate("millrace CA "+rand.Text()[:8], validity)
+
+	cert, err := newCertTemplate("millrace CA "+rand.Text()[:8], validity)
 	if err != nil {
 		return nil, nil, err
 	}
-	c.IsCA = true
-	c.BasicConstraintsValid = true
-	c.MaxPathLenZero = true
-	c.KeyUsage = x509.KeyUsageCertSign
-	der, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
+	cert.IsCA = true
+	cert.BasicConstraintsValid = true
+	cert.MaxPathLenZero = true
+	cert.KeyUsage = x509.KeyUsageCertSign
+
+	der, err := x509.CreateCertificate(rand.Reader, cert, cert, key.Public(), key)
 	return der, key, err
 }
 
-// IssueCertificate creates the files NAME.crt and NAME.key in dir, signed by the CA in dir. It never overwrites a file. The
-// hosts become subject alternative names. Millrace doesn't check these names, but other programs may.
+// IssueCertificate creates the files NAME.crt and NAME.key in dir, signed by the CA in dir. It never overwrites a file.
+// The altNames become subject alternative names. Millrace doesn't check these names, but other programs may.
 func IssueCertificate(dir, name string, roles []Role, altNames []string, validity time.Duration, groups ...string) (Files, error) {
-	c, err := newUnsignedCertificate(name, roles, groups, validity)
+	cert, err := newUnsignedCertificate(name, roles, groups, validity)
 	if err != nil {
 		return Files{}, err
 	}
-	for _, h := range altNames {
-		if ip := net.ParseIP(h); ip != nil {
-			c.IPAddresses = append(c.IPAddresses, ip)
+
+	for _, host := range altNames {
+		if ip := net.ParseIP(host); ip != nil {
+			cert.IPAddresses = append(cert.IPAddresses, ip)
 		} else {
-			c.DNSNames = append(c.DNSNames, h)
+			cert.DNSNames = append(cert.DNSNames, host)
 		}
 	}
-	return signAndSave(dir, c)
+	return signAndSave(dir, cert)
 }
 
-// signAndSave generates a key and signs the certificate c for it. It writes the key and the certificate into the CA's
-// folder.
+// signAndSave generates a key and signs cert for it. It writes the key and the certificate into the CA's folder.
 func signAndSave(dir string, cert *x509.Certificate) (Files, error) {
 	name := cert.Subject.CommonName
 	files := mtls.FilesIn(dir, name)
@@ -105,6 +111,7 @@ func signAndSave(dir string, cert *x509.Certificate) (Files, error) {
 	if err := ca.checkOutlivesCert(cert, dir); err != nil {
 		return Files{}, err
 	}
+
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return Files{}, err
@@ -146,6 +153,7 @@ func newUnsignedCertificate(name string, roles []Role, groups []string, validity
 	if err := errors.Join(errs...); err != nil {
 		return nil, err
 	}
+
 	for _, r := range roles {
 		cert.Subject.OrganizationalUnit = append(cert.Subject.OrganizationalUnit, mtls.RolePrefix+string(r))
 	}
@@ -171,7 +179,9 @@ func checkCommonName(name string) error {
 	if strings.ContainsFunc(name, unicode.IsControl) { // an operator could not type such a name in order to ban it
 		return fmt.Errorf("the name %.100q has a control character", name)
 	}
-	if name == "" || len(name) > maxNameBytes || strings.ContainsAny(name, `/\`) || name == "ca" {
+	hasValidLength := name != "" && len(name) <= maxNameBytes
+	isSafeFileName := !strings.ContainsAny(name, `/\`) && name != "ca"
+	if !hasValidLength || !isSafeFileName {
 		return fmt.Errorf("the name %.100q: it must have 1 to %d bytes, and can't be a path or ca", name, maxNameBytes)
 	}
 	return nil
@@ -185,7 +195,8 @@ func newCertTemplate(name string, validity time.Duration) (*x509.Certificate, er
 	now := time.Now()
 	return &x509.Certificate{
 		Subject:   pkix.Name{CommonName: name},
-		NotBefore: now.Add(-clockSkewAllowance), NotAfter: now.Add(validity),
+		NotBefore: now.Add(-clockSkewAllowance),
+		NotAfter:  now.Add(validity),
 	}, nil
 }
 
@@ -198,6 +209,7 @@ func writeCertAndKey(certPath, keyPath string, der []byte, key *ecdsa.PrivateKey
 	if _, err := os.Lstat(certPath); err == nil {
 		return fmt.Errorf("%s already exists: move it away first", certPath)
 	}
+
 	if err := writePEM(keyPath, "PRIVATE KEY", keyDER, 0o600); err != nil {
 		return err
 	}

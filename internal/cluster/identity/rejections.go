@@ -33,10 +33,11 @@ func stableErrorText(err error) string {
 
 // logRejection logs a rejected connection, subject to the rate limit.
 func (r *Reloader) logRejection(from net.Addr, err error) {
-	unlogged, log := r.rejectionLogLimit.Allow(rejectionLogKey(from, err), time.Now())
-	if !log {
+	unlogged, allowed := r.rejectionLogLimit.Allow(rejectionLogKey(from, err), time.Now())
+	if !allowed {
 		return
 	}
+
 	attrs := []any{"from", formatAddr(from), "error", protocol.Clip(err.Error(), maxRejectionReasonBytes)}
 	if unlogged > 0 {
 		attrs = append(attrs, "unlogged", unlogged)

@@ -21,7 +21,7 @@ type Reloader struct {
 	log           *slog.Logger
 	lastFileStats fileStats // the files' state at the last read, even if their content was invalid
 	loadedKeys    *mtls.Keys
-	expiryTimer   *time.Timer // for checkExpiry; nil before StartLogging
+	expiryTimer   *time.Timer // calls onExpiryTimer; nil before StartLogging
 
 	rejectionLogLimit connlimit.LogLimit
 	bans              Bans
@@ -31,19 +31,23 @@ type Reloader struct {
 // file is missing.
 type fileStats [3]os.FileInfo
 
-// unchangedSince reports whether the files are unchanged. It also compares file identity, because a
-// replacement can have the same time and size.
+// unchangedSince reports whether all three files are unchanged.
 func (s fileStats) unchangedSince(before fileStats) bool {
-	for i, now := range s {
-		was := before[i]
-		if (now == nil) != (was == nil) {
-			return false
-		}
-		if now != nil && !(os.SameFile(now, was) && now.ModTime().Equal(was.ModTime()) && now.Size() == was.Size()) {
+	for i := range s {
+		if !isSameFileVersion(s[i], before[i]) {
 			return false
 		}
 	}
 	return true
+}
+
+// isSameFileVersion reports whether a file is unchanged, or still missing. It also compares file identity, because a
+// replacement can have the same time and size.
+func isSameFileVersion(a, b os.FileInfo) bool {
+	if a == nil || b == nil {
+		return a == nil && b == nil
+	}
+	return os.SameFile(a, b) && a.ModTime().Equal(b.ModTime()) && a.Size() == b.Size()
 }
 
 // OpenReloader reads and validates the files.
@@ -51,13 +55,13 @@ func OpenReloader(f Files) (*Reloader, error) {
 	if err := f.Check(); err != nil {
 		return nil, err
 	}
-	r := &Reloader{files: f, log: slog.Default(), lastFileStats: statFiles(f)}
-	var err error
-	r.loadedKeys, err = f.Read()
+
+	stats := statFiles(f) // before the read, so that a concurrent change causes a reload
+	keys, err := f.Read()
 	if err != nil {
 		return nil, err
 	}
-	return r, nil
+	return &Reloader{files: f, log: slog.Default(), lastFileStats: stats, loadedKeys: keys}, nil
 }
 
 // StartLogging sets the logger for reloads and rejected connections. Until it is called, slog's default logger is used.
@@ -94,7 +98,8 @@ func (r *Reloader) RequireOwnRole(role Role) error {
 func (r *Reloader) loadLatestKeys() *mtls.Keys {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.reloadIfChanged() && r.expiryTimer != nil {
+	reloaded := r.reloadIfChanged()
+	if reloaded && r.expiryTimer != nil {
 		r.warnIfExpiring(time.Now())
 	}
 	return r.loadedKeys
@@ -107,6 +112,7 @@ func (r *Reloader) reloadIfChanged() bool {
 	if stats.unchangedSince(r.lastFileStats) {
 		return false
 	}
+
 	r.lastFileStats = stats
 	fresh, err := r.files.Read()
 	if err != nil {

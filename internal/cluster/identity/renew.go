@@ -15,52 +15,68 @@ import (
 	"github.com/millrace/millrace/internal/base/mtls"
 )
 
-// RenewLocallyIfDue renews the certificate in f.Cert once two thirds of its lifetime have passed, even if it has already
-// expired. The new certificate has the same key, and a lifetime of the same length. caKeyFile holds the key of the
-// CA that signed the certificate.
+// This file renews a certificate in place, on a machine that has the CA's key. The certificate keeps its key, so only
+// one file changes, and a Reloader never sees a key and a certificate that don't match.
+
+// RenewLocallyIfDue renews the certificate in f.Cert once two thirds of its lifetime have passed, even if it has
+// already expired. The new certificate has the same key, and a lifetime of the same length. caKeyFile holds the key of
+// the CA that signed the certificate.
 func RenewLocallyIfDue(f Files, caKeyFile string) error {
 	old, err := readLeafCertificate(f.Cert)
-	if err != nil || !isInLastThirdOfLifetime(old, time.Now()) {
+	if err != nil {
 		return err
 	}
+	if !isInLastThirdOfLifetime(old, time.Now()) {
+		return nil
+	}
+
 	ca, err := openIssuer(f.CA, caKeyFile)
 	if err != nil {
 		return err
 	}
-	c, err := newRenewalTemplate(old, "", old.NotAfter.Sub(old.NotBefore)-clockSkewAllowance)
+	validity := old.NotAfter.Sub(old.NotBefore) - clockSkewAllowance
+	cert, err := newRenewalTemplate(old, "", validity)
 	if err != nil {
 		return err
 	}
-	return ca.replaceCertificate(f.Cert, old, c)
+	return ca.replaceCertificate(f.Cert, old, cert)
 }
 
-// ReissueIfDue is like RenewLocallyIfDue for a certificate that Issue created, but takes the new validity from the caller. It
-// reports whether the certificate was due. A renewal keeps the old roles and groups, so Reissue fails if the caller
-// asks for different ones, rather than extend rights that the caller meant to withdraw.
+// ReissueIfDue is like RenewLocallyIfDue for a certificate from IssueCertificate, but takes the new validity from the
+// caller. It reports whether it renewed the certificate. A renewal keeps the old roles and groups, so ReissueIfDue
+// fails if the caller asks for different ones, rather than extend rights that the caller meant to withdraw.
 func ReissueIfDue(dir, name string, roles []Role, validity time.Duration, groups ...string) (renewed bool, err error) {
-	f := mtls.FilesIn(dir, name)
-	old, err := readLeafCertificate(f.Cert)
-	if err != nil || !isInLastThirdOfLifetime(old, time.Now()) {
+	files := mtls.FilesIn(dir, name)
+	old, err := readLeafCertificate(files.Cert)
+	if err != nil {
 		return false, err
 	}
+	if !isInLastThirdOfLifetime(old, time.Now()) {
+		return false, nil
+	}
+
 	subject := mtls.PeerOf(old)
-	if !sameSet(subject.Roles, roles) || len(groups) > 0 && !sameSet(subject.Groups, groups) {
+	changesGroups := len(groups) > 0 && !sameSet(subject.Groups, groups)
+	if changesGroups || !sameSet(subject.Roles, roles) {
 		return false, fmt.Errorf("the certificate has the roles %v and the groups %v: to change them, move it and its key away first",
 			subject.Roles, subject.Groups)
 	}
-	ca, err := openIssuer(f.CA, CAFilesIn(dir).Key)
+
+	ca, err := openIssuer(files.CA, CAFilesIn(dir).Key)
 	if err != nil {
 		return false, err
 	}
-	c, err := newRenewalTemplate(old, "", validity)
+	cert, err := newRenewalTemplate(old, "", validity)
 	if err != nil {
 		return false, err
 	}
-	if err := ca.checkOutlivesCert(c, dir); err != nil {
+	if err := ca.checkOutlivesCert(cert, dir); err != nil {
 		return false, err
 	}
-	err = ca.replaceCertificate(f.Cert, old, c)
-	return err == nil, err
+	if err := ca.replaceCertificate(files.Cert, old, cert); err != nil {
+		return false, err
+	}
+	return true, nil
 }
 
 // isInLastThirdOfLifetime reports whether two thirds of a certificate's lifetime are over.
@@ -87,7 +103,7 @@ func readLeafCertificate(path string) (*x509.Certificate, error) {
 	return nil, fmt.Errorf("%s contains no certificate", path)
 }
 
-// replaceCertificate signs c for the key of the old certificate, and writes it in the old one's place in the file at path.
+// replaceCertificate signs renewed for the key of the old certificate, and atomically replaces old in the file at path.
 func (ca *issuer) replaceCertificate(path string, old, renewed *x509.Certificate) error {
 	if old.CheckSignatureFrom(ca.cert) != nil {
 		return fmt.Errorf("the certificate %s was not signed with the key of %s", path, ca.cert.Subject.CommonName)
@@ -96,6 +112,7 @@ func (ca *issuer) replaceCertificate(path string, old, renewed *x509.Certificate
 	if err != nil {
 		return err
 	}
+
 	info, err := os.Stat(path)
 	if err != nil {
 		return err
@@ -104,6 +121,7 @@ func (ca *issuer) replaceCertificate(path string, old, renewed *x509.Certificate
 	if err != nil {
 		return err
 	}
+
 	// Replace only the certificate's PEM block, because the file may also hold the key.
 	var text []byte
 	for block, rest := pem.Decode(before); block != nil; block, rest = pem.Decode(rest) {

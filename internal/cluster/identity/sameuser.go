@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/base/sameuser"
 )
 
-// SameUserCredentials returns gRPC credentials without TLS, for a client or a server. They accept only a peer that runs as
-// the same Unix user as this process.
+// SameUserCredentials returns gRPC credentials without TLS, for a client or a server. They accept only a peer that runs
+// as the same Unix user as this process.
 func SameUserCredentials() credentials.TransportCredentials {
 	return sameUserCredentials{insecure.NewCredentials()}
 }
@@ -37,13 +37,16 @@ func (s sameUserCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.
 	if err == nil {
 		return s.TransportCredentials.ServerHandshake(c)
 	}
+
 	// The check itself may have failed, for example for lack of file descriptors, so the client may retry.
 	code := codes.Unavailable
 	if errors.Is(err, sameuser.ErrOther) {
 		code = codes.Unauthenticated
 	}
 	if tcp, ok := c.(*net.TCPConn); ok {
-		rejectPlaintext(tcp, code, fmt.Sprintf("without TLS, this coordinator serves only its own user, and %v; to share it, start it with --pki or --insecure", err))
+		message := fmt.Sprintf("without TLS, this coordinator serves only its own user, and %v; "+
+			"to share it, start it with --pki or --insecure", err)
+		rejectPlaintext(tcp, code, message)
 		drainAndClose(tcp)
 	}
 	return nil, nil, err

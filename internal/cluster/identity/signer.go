@@ -25,6 +25,10 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
+// This file signs the certificates that workers and people request from a coordinator. The caller authenticates with
+// its current certificate or token, and sends a signing request for a new key. The roles and groups of the new
+// certificate always come from the old one and never from the request, so a renewal cannot add permissions.
+
 // The limits on certificate requests.
 const (
 	maxSigningRequestBytes = 4 << 10
@@ -50,11 +54,12 @@ func openIssuer(caFile, keyFile string) (*issuer, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, ca := range cas {
 		var pair tls.Certificate
 		pair, err = tls.X509KeyPair(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.Raw}), keyText)
 		if key, ok := pair.PrivateKey.(crypto.Signer); err == nil && ok {
-			return &issuer{ca, key, cas}, nil
+			return &issuer{cert: ca, key: key, allCAs: cas}, nil
 		}
 	}
 	return nil, fmt.Errorf("the key %s belongs to no CA in %s: %w", keyFile, caFile, err)
@@ -82,7 +87,12 @@ func (r *Reloader) NewSigner(caKeyFile string, validity time.Duration) (*Signer,
 	if _, err := openIssuer(r.files.CA, caKeyFile); err != nil {
 		return nil, err
 	}
-	return &Signer{r, caKeyFile, validity, rate.NewLimiter(maxSignaturesPerSecond, maxSignatureBurst)}, nil
+	return &Signer{
+		reloader:     r,
+		caKeyFile:    caKeyFile,
+		certValidity: validity,
+		rateLimiter:  rate.NewLimiter(maxSignaturesPerSecond, maxSignatureBurst),
+	}, nil
 }
 
 // Renew issues a certificate for the key in a signing request (PKCS #10, in DER). It returns the certificate and
@@ -90,8 +100,8 @@ func (r *Reloader) NewSigner(caKeyFile string, validity time.Duration) (*Signer,
 // with a token, the certificate gets the roles that the token promises. Errors about the request are *api.Error
 // values.
 func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error) {
-	p, _ := peer.FromContext(ctx)
-	info, secured := p.AuthInfo.(credentials.TLSInfo)
+	caller, _ := peer.FromContext(ctx)
+	info, secured := caller.AuthInfo.(credentials.TLSInfo)
 	if !secured {
 		return nil, Peer{}, rpc.Errorf(api.Invalid, "a certificate request needs a client certificate: use TLS")
 	}
@@ -103,6 +113,7 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 	if !s.rateLimiter.Allow() {
 		return nil, Peer{}, rpc.Errorf(api.Full, "too many certificate requests; try again in a moment")
 	}
+
 	csr, err := parseSigningRequest(request)
 	if err != nil {
 		return nil, Peer{}, rpc.Errorf(api.Invalid, "the signing request: %v", err)
@@ -111,6 +122,7 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 	if err != nil {
 		return nil, Peer{}, rpc.Errorf(api.Invalid, "the signing request: %v", err)
 	}
+
 	ca, err := openIssuer(s.reloader.files.CA, s.caKeyFile)
 	if err != nil {
 		return nil, Peer{}, err
@@ -120,11 +132,13 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 		return nil, Peer{}, err
 	}
 	der, err := ca.sign(cert, csr.PublicKey)
-	if err == nil {
-		s.reloader.logger().Info("certificate issued", "name", subject.Name, "roles", subject.Roles, "groups", subject.Groups,
-			"by", chain[0].Subject.CommonName, "from", formatAddr(p.Addr), "expires", cert.NotAfter)
+	if err != nil {
+		return nil, subject, err
 	}
-	return der, subject, err
+
+	s.reloader.logger().Info("certificate issued", "name", subject.Name, "roles", subject.Roles, "groups", subject.Groups,
+		"by", chain[0].Subject.CommonName, "from", formatAddr(caller.Addr), "expires", cert.NotAfter)
+	return der, subject, nil
 }
 
 // parseSigningRequest parses a signing request and checks that its sender holds the private key.
@@ -144,31 +158,33 @@ func parseSigningRequest(der []byte) (*x509.CertificateRequest, error) {
 }
 
 // newRenewalTemplate returns an unsigned certificate with the same identity as the old certificate and a new validity
-// period. If the old one is a token, the roles that it promises become real roles. The argument `name` is used
+// period. If the old one is a token, the roles that it promises become real roles. The argument workerName is used
 // only for a worker's token; otherwise the old name is kept.
 func newRenewalTemplate(old *x509.Certificate, workerName string, validity time.Duration) (*x509.Certificate, error) {
-	oldName := old.Subject.CommonName
-	if !slices.Equal(mtls.RolesIn(old, mtls.PromisePrefix), []Role{Worker}) {
-		workerName = oldName
+	name := old.Subject.CommonName
+	if isWorkerToken := slices.Equal(mtls.RolesIn(old, mtls.PromisePrefix), []Role{Worker}); isWorkerToken {
+		name = workerName
 	}
-	if err := checkCommonName(workerName); err != nil {
+	if err := checkCommonName(name); err != nil {
 		return nil, err
 	}
-	c, err := newCertTemplate(workerName, validity)
+	cert, err := newCertTemplate(name, validity)
 	if err != nil {
 		return nil, err
 	}
+
 	for _, unit := range old.Subject.OrganizationalUnit {
 		if role, promised := strings.CutPrefix(unit, mtls.PromisePrefix); promised {
 			unit = mtls.RolePrefix + role
 		}
 		if unit == mtls.RolePrefix+string(Newcomer) {
-			unit = mtls.TokenPrefix + oldName
+			unit = mtls.TokenPrefix + old.Subject.CommonName // so that banning the token also bans this certificate
 		}
-		c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, unit)
+		cert.Subject.OrganizationalUnit = append(cert.Subject.OrganizationalUnit, unit)
 	}
-	c.DNSNames = old.DNSNames
-	c.IPAddresses = old.IPAddresses
-	setKeyUsage(c, mtls.PeerOf(c).Roles)
-	return c, nil
+
+	cert.DNSNames = old.DNSNames
+	cert.IPAddresses = old.IPAddresses
+	setKeyUsage(cert, mtls.PeerOf(cert).Roles)
+	return cert, nil
 }

@@ -75,7 +75,7 @@ func generateKey(t testing.TB) *ecdsa.PrivateKey {
 	return key
 }
 
-// newCertStoreWithToken returns an Own that holds a new token.
+// newCertStoreWithToken returns a CertStore that holds a new token.
 func newCertStoreWithToken(t *testing.T, dir, name string, groups []string, roles ...Role) *CertStore {
 	t.Helper()
 	text, err := NewToken(CAFilesIn(dir), TokenSpec{Name: name, Roles: roles, Groups: groups, Validity: time.Hour})

@@ -9,7 +9,7 @@ import (
 )
 
 // ServerTLSConfig returns a server's configuration for mutual TLS 1.3. It verifies the client's chain
-// and checks the bans. Roles are checked per call, with Require. For gRPC, use
+// and checks the bans. Roles are checked per call, with RequireRole. For gRPC, use
 // ServerCredentials, which also logs rejections.
 func (r *Reloader) ServerTLSConfig() *tls.Config {
 	c := &tls.Config{

@@ -18,6 +18,10 @@ import (
 	"github.com/millrace/millrace/internal/base/mtls"
 )
 
+// This file creates and parses tokens. A token's text is TokenPrefix followed by an encodedToken, in ASN.1 and then in
+// base64. Its certificate has only the role Newcomer, which permits nothing but a request for a regular certificate.
+// The roles of that future certificate are listed in the token as promised roles (see newRenewalTemplate).
+
 const (
 	// TokenPrefix starts every token, so that people and secret scanners recognize one.
 	TokenPrefix   = "mr1-"
@@ -68,6 +72,8 @@ func NewToken(ca CAFiles, spec TokenSpec) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
+	// Turn the roles, which are the first organizational units, into promised roles.
 	for i, role := range spec.Roles {
 		if role == Coordinator || role == Monitor {
 			return "", fmt.Errorf("%ss can't use tokens: create a certificate (millrace admin certs)", role)
@@ -76,6 +82,7 @@ func NewToken(ca CAFiles, spec TokenSpec) (string, error) {
 	}
 	cert.Subject.OrganizationalUnit = append(cert.Subject.OrganizationalUnit, mtls.RolePrefix+string(Newcomer))
 	setKeyUsage(cert, nil)
+
 	signer, err := openIssuer(ca.Cert, ca.Key)
 	if err != nil {
 		return "", err
@@ -84,6 +91,7 @@ func NewToken(ca CAFiles, spec TokenSpec) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	encoded := encodedToken{PrivateKeySeed: private.Seed(), Addresses: spec.Addresses}
 	if slices.Contains(spec.Roles, Worker) {
 		encoded.GossipKeys = spec.GossipKeys
@@ -92,16 +100,18 @@ func NewToken(ca CAFiles, spec TokenSpec) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	for _, cert := range signer.allCAs {
-		encoded.CACertificates = append(encoded.CACertificates, cert.Raw...)
+	for _, caCert := range signer.allCAs {
+		encoded.CACertificates = append(encoded.CACertificates, caCert.Raw...)
 	}
+
 	der, err := asn1.Marshal(encoded)
 	if err != nil {
 		return "", err
 	}
 	token := TokenPrefix + base64.RawURLEncoding.EncodeToString(der)
 	if len(token) > maxTokenBytes {
-		return "", fmt.Errorf("the token would have %d bytes, but the limit is %d: remove unused CAs and keys from their files", len(token), maxTokenBytes)
+		return "", fmt.Errorf("the token would have %d bytes, but the limit is %d: remove unused CAs and keys from their files",
+			len(token), maxTokenBytes)
 	}
 	return token, nil
 }
@@ -123,17 +133,21 @@ func ParseToken(text string) (*Token, error) {
 	return t, nil
 }
 
+// decodeToken decodes the text after TokenPrefix, and checks that its key, certificate and CAs belong together.
 func decodeToken(encoded string) (*Token, error) {
 	der, err := base64.RawURLEncoding.Strict().DecodeString(encoded)
 	if err != nil {
 		return nil, err
 	}
 	var fields encodedToken
-	if rest, err := asn1.Unmarshal(der, &fields); err != nil {
+	rest, err := asn1.Unmarshal(der, &fields)
+	if err != nil {
 		return nil, err
-	} else if len(rest) > 0 {
+	}
+	if len(rest) > 0 {
 		return nil, fmt.Errorf("%d bytes too many", len(rest))
 	}
+
 	t := &Token{gossipKeys: fields.GossipKeys, addresses: fields.Addresses}
 	leaf, err := x509.ParseCertificate(fields.Certificate)
 	if err != nil {
@@ -143,6 +157,7 @@ func decodeToken(encoded string) (*Token, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if len(fields.PrivateKeySeed) != ed25519.SeedSize {
 		return nil, errors.New("its key has a wrong size")
 	}
@@ -153,6 +168,7 @@ func decodeToken(encoded string) (*Token, error) {
 	if !t.trustsIssuerOf(leaf) {
 		return nil, errors.New("none of its CAs signed it")
 	}
+
 	t.cert = tls.Certificate{Certificate: [][]byte{leaf.Raw}, PrivateKey: key, Leaf: leaf}
 	return t, nil
 }
@@ -172,7 +188,7 @@ func (t *Token) isSupersededBy(c *x509.Certificate) bool {
 // Name returns the token's name (see TokenSpec.Name).
 func (t *Token) Name() string { return t.cert.Leaf.Subject.CommonName }
 
-// Addresses are the coordinators that ran when the token was created. They are empty
+// Addresses returns the addresses of the coordinators that ran when the token was created. They are empty
 // in a token that was created without a coordinator.
 func (t *Token) Addresses() CoordinatorAddresses { return t.addresses }
 
@@ -182,7 +198,8 @@ func (t *Token) RequirePromisedRole(roles ...Role) error {
 	if slices.ContainsFunc(roles, func(r Role) bool { return slices.Contains(promised, r) }) {
 		return nil
 	}
-	return fmt.Errorf("the token %s is for a %s, but a %s token is needed", t.Name(), mtls.JoinRoles(promised, " and "), mtls.JoinRoles(roles, " or "))
+	return fmt.Errorf("the token %s is for a %s, but a %s token is needed",
+		t.Name(), mtls.JoinRoles(promised, " and "), mtls.JoinRoles(roles, " or "))
 }
 
 // checkExpiry returns an error if the token has expired.

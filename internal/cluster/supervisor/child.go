@@ -17,7 +17,7 @@ type Child struct {
 	PreviousCrash *Crash
 	// InheritedFiles are the files that the supervisor has passed in Config.InheritedFiles.
 	InheritedFiles []*os.File
-	// DrainRequested and Stop are closed when Config.DrainRequested and Config.StopRequested are closed.
+	// DrainRequested and StopRequested are closed when Config.DrainRequested and Config.StopRequested are closed.
 	DrainRequested, StopRequested chan struct{}
 	// Restart ends the process at once. The next child gets the reason and the note in Child.PreviousCrash.
 	Restart func(reason string, note []byte)
@@ -26,36 +26,28 @@ type Child struct {
 	reportPipe *os.File
 }
 
-// IsChild reports whether a supervisor has started this process, and Join has not been called yet.
+// IsChild reports whether a supervisor has started this process, and AttachChild has not been called yet.
 func IsChild() bool { return os.Getenv(childEnvVar) != "" }
 
-// AttachChild connects a child to its supervisor, and decodes Config.ChildSettings into the given value. From then on, this
-// process exits if the supervisor does.
+// AttachChild connects a child to its supervisor, and decodes Config.ChildSettings into the given value. From then on,
+// this process exits if the supervisor does.
 func AttachChild(settings any) (*Child, error) {
 	os.Unsetenv(childEnvVar)
 	orders := json.NewDecoder(openInheritedFD(ordersFD))
-	var handshake startupMessage
-	err := orders.Decode(&handshake)
-	if err == nil {
-		err = json.Unmarshal(handshake.Settings, settings)
-	}
-	if err == nil {
-		crash := openInheritedFD(crashOutputFD)
-		defer crash.Close() // safe to close, because SetCrashOutput duplicates the descriptor
-		err = debug.SetCrashOutput(crash, debug.CrashOptions{})
-	}
+	startup, err := initializeChild(orders, settings)
 	if err != nil {
 		return nil, fmt.Errorf("%s is set, but no supervisor answers: %w", childEnvVar, err)
 	}
-	setUpChild(handshake.ProcessName)
+	setUpChild(startup.ProcessName)
+
 	c := &Child{
-		SupervisorID:   handshake.SupervisorID,
-		PreviousCrash:  handshake.PreviousCrash,
+		SupervisorID:   startup.SupervisorID,
+		PreviousCrash:  startup.PreviousCrash,
 		DrainRequested: make(chan struct{}),
 		StopRequested:  make(chan struct{}),
 		reportPipe:     openInheritedFD(reportsFD),
 	}
-	for i := range handshake.InheritedFileCount {
+	for i := range startup.InheritedFileCount {
 		c.InheritedFiles = append(c.InheritedFiles, openInheritedFD(firstInheritedFD+i))
 	}
 	c.Restart = c.restart
@@ -63,29 +55,55 @@ func AttachChild(settings any) (*Child, error) {
 	return c, nil
 }
 
-// openInheritedFD returns a file that was inherited from the supervisor. Programs that the child starts don't inherit it.
+// initializeChild receives the startup message and decodes its settings. It also makes the Go runtime copy any crash
+// message to the supervisor.
+func initializeChild(orders *json.Decoder, settings any) (*startupMessage, error) {
+	var startup startupMessage
+	if err := orders.Decode(&startup); err != nil {
+		return nil, err
+	}
+	if err := json.Unmarshal(startup.Settings, settings); err != nil {
+		return nil, err
+	}
+
+	crashOutput := openInheritedFD(crashOutputFD)
+	defer crashOutput.Close() // safe to close, because SetCrashOutput duplicates the descriptor
+	if err := debug.SetCrashOutput(crashOutput, debug.CrashOptions{}); err != nil {
+		return nil, err
+	}
+	return &startup, nil
+}
+
+// openInheritedFD returns a file that was inherited from the supervisor. Programs that the child starts don't inherit
+// it.
 func openInheritedFD(fd int) *os.File {
 	syscall.CloseOnExec(fd)
 	return os.NewFile(uintptr(fd), "a file from the supervisor")
 }
 
-// receiveOrders receives the supervisor's orders, and closes Drain or Stop accordingly. Each order is sent at most once. It
-// ends the process when the supervisor is gone.
+// receiveOrders receives the supervisor's orders, and closes DrainRequested or StopRequested accordingly. Each order is
+// sent at most once. It ends the process when the supervisor is gone.
 func (c *Child) receiveOrders(orders *json.Decoder) {
-	for o := shutdownOrder(""); orders.Decode(&o) == nil; {
-		close(map[shutdownOrder]chan struct{}{orderDrain: c.DrainRequested, orderStop: c.StopRequested}[o])
+	channelByOrder := map[shutdownOrder]chan struct{}{orderDrain: c.DrainRequested, orderStop: c.StopRequested}
+	for {
+		var order shutdownOrder
+		if err := orders.Decode(&order); err != nil {
+			break
+		}
+		close(channelByOrder[order])
 	}
 	killSelf()
 }
 
 // ReportStarted tells the supervisor that the child has started successfully. If this child is replaced, the next child
-// gets the settings from the last call of Started.
+// gets the settings from the last call of ReportStarted.
 func (c *Child) ReportStarted(settings any) error {
 	encoded, err := json.Marshal(settings)
-	if err == nil {
-		c.sendReport(childReport{StartedSettings: encoded})
+	if err != nil {
+		return err
 	}
-	return err
+	c.sendReport(childReport{StartedSettings: encoded})
+	return nil
 }
 
 // AnnounceExit tells the supervisor that this process is about to exit on purpose, and must not be replaced. An exit
@@ -97,8 +115,8 @@ func (c *Child) restart(reason string, note []byte) {
 	killSelf()
 }
 
-// sendReport sends a report to the supervisor. It ignores errors: they mean that the supervisor is gone, and then obey
-// ends this process.
+// sendReport sends a report to the supervisor. It ignores errors: they mean that the supervisor is gone, and then
+// receiveOrders ends this process.
 func (c *Child) sendReport(r childReport) {
 	c.reportMu.Lock()
 	defer c.reportMu.Unlock()

@@ -37,31 +37,36 @@ type childProcess struct {
 	crashMessage string      // the first line of the crash message
 }
 
-// startChildProcess starts a child with this process's arguments and standard streams. The child stays in this process group,
-// so that a terminal suspends and resumes the two processes together.
-func startChildProcess(files []*os.File) (_ *childProcess, err error) {
+// startChildProcess starts a child with this process's arguments and standard streams. The child stays in this process
+// group, so that a terminal suspends and resumes the two processes together.
+func startChildProcess(files []*os.File) (*childProcess, error) {
 	program, err := executablePath()
 	if err != nil {
 		return nil, err
 	}
+
 	p := &childProcess{exitStatus: make(chan syscall.WaitStatus, 1)}
-	var orders, reports, crash *os.File // the child's ends of the three pipes
-	var errs [3]error
-	orders, p.orderPipe, errs[0] = os.Pipe()
-	p.reportPipe, reports, errs[1] = os.Pipe()
-	p.crashOutputPipe, crash, errs[2] = os.Pipe()
-	defer closeAll(orders, reports, crash)
-	if err = errors.Join(errs[:]...); err == nil {
-		p.Process, err = os.StartProcess(program, os.Args, &os.ProcAttr{
-			Env:   append(os.Environ(), childEnvVar+"=1"),
-			Files: append([]*os.File{os.Stdin, os.Stdout, os.Stderr, orders, reports, crash}, files...),
-			Sys:   childProcAttr(),
-		})
-	}
-	if err != nil {
-		closeAll(p.orderPipe, p.reportPipe, p.crashOutputPipe)
+	var orders, reports, crashOutput *os.File // the child's ends of the three pipes
+	var ordersErr, reportsErr, crashOutputErr error
+	orders, p.orderPipe, ordersErr = os.Pipe()
+	p.reportPipe, reports, reportsErr = os.Pipe()
+	p.crashOutputPipe, crashOutput, crashOutputErr = os.Pipe()
+	defer closeAll(orders, reports, crashOutput)
+	if err := errors.Join(ordersErr, reportsErr, crashOutputErr); err != nil {
+		p.closePipes()
 		return nil, err
 	}
+
+	p.Process, err = os.StartProcess(program, os.Args, &os.ProcAttr{
+		Env:   append(os.Environ(), childEnvVar+"=1"),
+		Files: append([]*os.File{os.Stdin, os.Stdout, os.Stderr, orders, reports, crashOutput}, files...),
+		Sys:   childProcAttr(),
+	})
+	if err != nil {
+		p.closePipes()
+		return nil, err
+	}
+
 	p.pipeReaders.Go(p.readReports)
 	p.pipeReaders.Go(p.readCrashMessage)
 	go func() { p.exitStatus <- waitForExit(p.Pid) }()
@@ -74,34 +79,44 @@ func closeAll(files ...*os.File) {
 	}
 }
 
+func (p *childProcess) closePipes() { closeAll(p.orderPipe, p.reportPipe, p.crashOutputPipe) }
+
 func (p *childProcess) close() {
-	closeAll(p.orderPipe, p.reportPipe, p.crashOutputPipe)
+	p.closePipes()
 	_ = p.Release()
 }
 
-// send sends a message to the child. It ignores errors: they mean that the child has ended, which wait reports.
+// send sends a message to the child. It ignores errors: they mean that the child has ended, which exitStatus reports.
 func (p *childProcess) send(message any) { _ = json.NewEncoder(p.orderPipe).Encode(message) }
 
-// readReports decodes all of the child's reports into p.said. Each report sets only one field, so the reports
+// readReports decodes all of the child's reports into p.mergedReport. Each report sets only one field, so the reports
 // accumulate.
 func (p *childProcess) readReports() {
-	for decoder := json.NewDecoder(p.reportPipe); decoder.Decode(&p.mergedReport) == nil; {
+	decoder := json.NewDecoder(p.reportPipe)
+	for {
+		if err := decoder.Decode(&p.mergedReport); err != nil {
+			return
+		}
 	}
 }
 
 // maxCrashMessageBytes limits the saved line of a crash message, in bytes.
 const maxCrashMessageBytes = 300
 
+// readCrashMessage saves the first line of the crash message, and discards the rest so that the child never blocks.
 func (p *childProcess) readCrashMessage() {
 	line, _ := bufio.NewReader(io.LimitReader(p.crashOutputPipe, maxCrashMessageBytes)).ReadString('\n')
 	p.crashMessage = strings.ToValidUTF8(strings.TrimSpace(line), "")
 	_, _ = io.Copy(io.Discard, p.crashOutputPipe)
 }
 
+// finalReportTimeout limits the wait for the pipes of a child that has ended, because a process that the child has
+// started may keep them open.
+const finalReportTimeout = 5 * time.Second
+
 // awaitFinalReport returns the reports of a child that has ended, and the first line of its crash message.
 func (p *childProcess) awaitFinalReport() (merged childReport, crashMessage string) {
-	// Don't wait forever, because a process that the child has started may keep the pipes open.
-	deadline := time.Now().Add(5 * time.Second)
+	deadline := time.Now().Add(finalReportTimeout)
 	_ = p.reportPipe.SetReadDeadline(deadline)
 	_ = p.crashOutputPipe.SetReadDeadline(deadline)
 	p.pipeReaders.Wait()
@@ -112,7 +127,8 @@ func (p *childProcess) awaitFinalReport() (merged childReport, crashMessage stri
 func waitForExit(pid int) (status syscall.WaitStatus) {
 	for {
 		exitedPID, err := syscall.Wait4(wait4Target(pid), &status, 0, nil)
-		if exitedPID == pid || err != nil && !errors.Is(err, syscall.EINTR) {
+		hasFailed := err != nil && !errors.Is(err, syscall.EINTR)
+		if exitedPID == pid || hasFailed {
 			return status
 		}
 	}

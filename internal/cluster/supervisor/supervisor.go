@@ -2,7 +2,12 @@
 // crashes or takes too much memory. It decides what counts as a crash, and when the next child
 // starts. The caller decides what the child does.
 //
-// The supervisor calls [Run], and the child calls [Join]. They talk through pipes, in JSON.
+// The supervisor calls [Run], and the child calls [AttachChild]. They exchange JSON messages through pipes:
+//
+//  1. The supervisor sends a startup message, with the settings and the previous child's crash.
+//  2. The child calls [Child.ReportStarted]. Only from then on does it count as started.
+//  3. The supervisor may order the child to drain or to stop.
+//  4. The child calls [Child.AnnounceExit] and exits. Any other end is a crash.
 package supervisor
 
 import (
@@ -25,10 +30,10 @@ type Config struct {
 	// MaxMemoryBytes is the memory limit above which the child is killed. MemoryLimitLabel describes that limit to users.
 	MaxMemoryBytes   int64
 	MemoryLimitLabel string
-	// DrainRequested is closed to ask the child to exit gracefully. Stop is closed to ask it to exit at once. No new child
-	// starts after either.
+	// DrainRequested is closed to ask the child to exit gracefully. StopRequested is closed to ask it to exit at once.
+	// No new child starts after either.
 	DrainRequested, StopRequested <-chan struct{}
-	// KillRequested is closed to kill a child that has not exited after Stop. It may be nil.
+	// KillRequested is closed to kill a child that has not exited after StopRequested. It may be nil.
 	KillRequested <-chan struct{}
 	// RestartTimeout is how long Run keeps trying while no child starts successfully; 0 means forever.
 	RestartTimeout time.Duration
@@ -79,44 +84,51 @@ type childReport struct {
 const minRestartInterval, maxRestartInterval = 250 * time.Millisecond, 30 * time.Second
 
 // Run starts a child, and replaces it after each crash. When a child exits cleanly, Run returns that child's exit
-// status. It returns a *Crash if the first child crashes before calling Started, or if a started child crashes
-// after Drain. If a later child fails to start, Run tries again, because the settings have worked before.
+// status. It returns a *Crash if the first child crashes before calling ReportStarted, or if a started child crashes
+// after DrainRequested. If a later child fails to start, Run tries again, because the settings have worked before.
 func Run(c Config) (status int, err error) {
 	// Stay on one thread, because Linux kills the child when the thread that started it ends.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
+
 	startup := startupMessage{SupervisorID: max(rand.Uint64(), 1), ProcessName: processName(), InheritedFileCount: len(c.InheritedFiles)}
 	startup.Settings, err = json.Marshal(c.ChildSettings)
 	if err != nil {
 		return 0, err
 	}
+
 	killOrphans := adoptOrphans()
 	var lastRunningAt time.Time
-	for crashCount, interval := uint32(1), minRestartInterval; ; crashCount++ {
+	interval := minRestartInterval
+	for crashCount := uint32(1); ; crashCount++ {
 		startedAt := time.Now()
 		exit := c.runChild(startup)
 		killOrphans()
-		switch started, isDraining := exit.reportedSettings != nil, isClosed(c.DrainRequested); {
+
+		hadStarted := exit.reportedSettings != nil
+		isFirstChild := startup.PreviousCrash == nil
+		isDraining := isClosed(c.DrainRequested)
+		switch {
 		case exit.crash == nil:
 			return exit.exitStatus, nil
-		// This is no crash: Ctrl-C also kills a child that is still starting and doesn't handle signals yet.
-		case isDraining && !started:
+		case isDraining && !hadStarted:
+			// This is not a crash: Ctrl-C also kills a child that is still starting and doesn't handle signals yet.
 			return 0, nil
-		case isDraining, !started && startup.PreviousCrash == nil:
+		case isDraining, isFirstChild && !hadStarted:
 			return 0, exit.crash
-		case started:
+		case hadStarted:
 			startup.Settings = exit.reportedSettings
 			startup.PreviousCrash = exit.crash
 			interval = minRestartInterval
 			lastRunningAt = time.Now()
 		case c.RestartTimeout > 0 && time.Since(lastRunningAt) > c.RestartTimeout:
 			return 0, exit.crash
-		// This child failed to start. Keep the earlier crash in b.Crash, because no child has reported that crash
-		// yet.
 		default:
+			// A replacement failed to start. Keep startup.PreviousCrash, because no child has reported that crash yet.
 			interval = min(2*interval, maxRestartInterval)
 		}
 		startup.PreviousCrash.TotalCrashes = crashCount
+
 		pause := max(interval-time.Since(startedAt), 0)
 		c.Logger.Warn(fmt.Sprintf("%v; starting another", exit.crash), "crashes", crashCount, "pause", pause.Round(time.Millisecond))
 		select {
@@ -151,9 +163,10 @@ const (
 )
 
 // memoryPollInterval returns the time until the next measurement of the child's memory. That is the time in which all
-// cores could fill the room below the limit. So the supervisor of an idle child rarely wakes up.
+// cores could fill the headroom below the limit, so the supervisor of an idle child rarely wakes up.
 func memoryPollInterval(headroomBytes int64, cores int) time.Duration {
-	seconds := min(float64(headroomBytes)/maxAllocBytesPerSecond/float64(cores), maxMemoryPollInterval.Seconds())
+	secondsToFill := float64(headroomBytes) / maxAllocBytesPerSecond / float64(cores)
+	seconds := min(secondsToFill, maxMemoryPollInterval.Seconds())
 	return max(time.Duration(seconds*float64(time.Second)), minMemoryPollInterval)
 }
 
@@ -165,9 +178,12 @@ func (c *Config) runChild(startup startupMessage) childExit {
 	}
 	defer p.close()
 	p.send(startup)
+
 	memoryPoll := time.NewTimer(minMemoryPollInterval)
 	defer memoryPoll.Stop()
 	var killReason *Crash
+
+	// Each channel is set to nil once it has fired, because a closed channel would be selected again.
 	drainRequested := c.DrainRequested
 	stopRequested := c.StopRequested
 	killRequested := c.KillRequested
@@ -192,11 +208,13 @@ func (c *Config) runChild(startup startupMessage) childExit {
 			}
 		case status := <-p.exitStatus:
 			report, crashMessage := p.awaitFinalReport()
-			failedRestart := startup.PreviousCrash != nil && report.StartedSettings == nil
-			if report.ExitAnnounced && status.Exited() && !failedRestart {
+			exitedOnPurpose := report.ExitAnnounced && status.Exited()
+			isFailedReplacement := startup.PreviousCrash != nil && report.StartedSettings == nil
+			if exitedOnPurpose && !isFailedReplacement {
 				return childExit{exitStatus: status.ExitStatus()}
 			}
-			return childExit{reportedSettings: report.StartedSettings, crash: cmp.Or(report.RestartRequest, killReason, &Crash{Reason: formatCrashReason(status, crashMessage)})}
+			crash := cmp.Or(report.RestartRequest, killReason, &Crash{Reason: formatCrashReason(status, crashMessage)})
+			return childExit{reportedSettings: report.StartedSettings, crash: crash}
 		}
 	}
 }

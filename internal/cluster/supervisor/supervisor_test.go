@@ -31,8 +31,8 @@ func TestMain(m *testing.M) {
 	}
 }
 
-// runTestChild is the child's main function. Its settings are a list of actions, one for each successive child. It writes
-// the reason for the previous crash to the file that it inherits.
+// runTestChild is the child's main function. Its settings are a list of actions, one for each successive child. It
+// writes the reason for the previous crash to the file that it inherits.
 func runTestChild() {
 	var actions []string
 	c, err := AttachChild(&actions)
@@ -127,8 +127,8 @@ func (r blockingEOFReader) Read([]byte) (int, error) {
 	return 0, io.EOF
 }
 
-// readRemainingOutput returns the remaining lines that the children write. It blocks until the supervisor and all other processes
-// that have the pipe open have ended.
+// readRemainingOutput returns the remaining lines that the children write. It blocks until the supervisor and all other
+// processes that have the pipe open have ended.
 func (s *testSupervisor) readRemainingOutput() string {
 	text, _ := io.ReadAll(s.output)
 	return string(text)

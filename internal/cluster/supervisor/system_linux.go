@@ -32,6 +32,7 @@ func processName() string {
 // child before the supervisor when memory runs out. Both steps are optional, so errors are ignored.
 func setUpChild(name string) {
 	_ = os.WriteFile("/proc/self/comm", []byte(name), 0)
+
 	const path, raise, maxScore = "/proc/self/oom_score_adj", 100, 1000
 	text, _ := os.ReadFile(path)
 	if score, err := strconv.Atoi(strings.TrimSpace(string(text))); err == nil {
@@ -61,6 +62,7 @@ func adoptOrphans() (kill func()) {
 	// Ignore the error. Without adoption, only the guard process that is started with the user's programs can kill
 	// orphans.
 	_ = unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
 	spared := listChildPIDs()
 	return func() {
 		const maxSweeps, pause = 500, time.Millisecond // give up eventually: a process stuck on a broken disk never ends
@@ -69,6 +71,7 @@ func adoptOrphans() (kill func()) {
 			if len(orphans) == 0 {
 				return
 			}
+
 			for _, pid := range orphans {
 				_ = syscall.Kill(-pid, syscall.SIGKILL) // kill the orphan's process group, if it leads one
 				_ = syscall.Kill(pid, syscall.SIGKILL)
@@ -91,6 +94,7 @@ func listChildPIDs() (pids []int) {
 			continue
 		}
 		stat, _ := os.ReadFile("/proc/" + entry.Name() + "/stat")
+
 		// After the process name, the first field is the state and the second is the parent's PID.
 		afterName := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:])
 		if len(afterName) > 1 && string(afterName[1]) == self {

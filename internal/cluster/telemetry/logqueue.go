@@ -25,7 +25,7 @@ const (
 type LogQueue struct {
 	output       io.Writer
 	handler      queueHandler
-	directLogger *slog.Logger  // bypasses the queue; used only by run
+	directLogger *slog.Logger  // bypasses the queue; used only by writeLoop
 	lineWritten  chan struct{} // signaled after each written line, and closed after the last line
 
 	mu            sync.Mutex
@@ -40,12 +40,16 @@ type LogQueue struct {
 // lineCount is a number of log lines, and how many of them are audit lines.
 type lineCount struct{ total, audit int64 }
 
-// NewLogQueue starts a queue for a writer. The function format must return a handler that writes each line in one
+// NewLogQueue starts a queue for a writer. The function newHandler must return a handler that writes each line in one
 // call, as slog's handlers do. The caller must Close the queue.
 func NewLogQueue(output io.Writer, newHandler func(io.Writer) slog.Handler) *LogQueue {
 	q := &LogQueue{output: output, directLogger: slog.New(newHandler(output)), lineWritten: make(chan struct{}, 1)}
 	q.stateChanged.L = &q.mu
-	q.handler = queueHandler{newHandler(queueWriter{q, false}), newHandler(queueWriter{q, true}), q}
+	q.handler = queueHandler{
+		Handler:      newHandler(queueWriter{queue: q}),
+		auditHandler: newHandler(queueWriter{queue: q, isAudit: true}),
+		queue:        q,
+	}
 	go q.writeLoop()
 	return q
 }
@@ -55,7 +59,11 @@ func (q *LogQueue) Logger() *slog.Logger { return slog.New(q.handler) }
 
 // TeeLogger is like Logger, but also passes each line to another handler, which must not block.
 func (q *LogQueue) TeeLogger(other slog.Handler) *slog.Logger {
-	return slog.New(queueHandler{slog.NewMultiHandler(q.handler.Handler, other), slog.NewMultiHandler(q.handler.auditHandler, other), q})
+	return slog.New(queueHandler{
+		Handler:      slog.NewMultiHandler(q.handler.Handler, other),
+		auditHandler: slog.NewMultiHandler(q.handler.auditHandler, other),
+		queue:        q,
+	})
 }
 
 // Close writes the queued lines, unless the writer is blocked. Later lines are lost.
@@ -64,25 +72,32 @@ func (q *LogQueue) Close() {
 	q.closed = true
 	q.mu.Unlock()
 	q.stateChanged.Signal()
-	for more := true; more; {
+
+	for {
 		select {
-		case _, more = <-q.lineWritten:
+		case _, isWriting := <-q.lineWritten:
+			if !isWriting {
+				return
+			}
 		case <-time.After(flushStallTimeout):
 			return
 		}
 	}
 }
 
+// writeLoop writes the queued lines until the queue is closed and empty.
 func (q *LogQueue) writeLoop() {
 	defer close(q.lineWritten)
 	for {
 		line, dropped := q.dequeueLine()
 		if dropped.total > 0 {
-			q.directLogger.Error("log lines were dropped, because the log's reader was too slow", "lines", dropped.total, "audit_lines", dropped.audit)
+			q.directLogger.Error("log lines were dropped, because the log's reader was too slow",
+				"lines", dropped.total, "audit_lines", dropped.audit)
 		}
 		if line == nil {
 			return
 		}
+
 		q.output.Write(line) //nolint:errcheck // only the log could report it
 		select {
 		case q.lineWritten <- struct{}{}:
@@ -99,8 +114,11 @@ func (q *LogQueue) dequeueLine() (line []byte, dropped lineCount) {
 	for len(q.queuedLines) == 0 && !q.closed {
 		q.stateChanged.Wait()
 	}
-	dropped = lineCount{q.droppedLines.total - q.reportedDrops.total, q.droppedLines.audit - q.reportedDrops.audit}
+
+	dropped.total = q.droppedLines.total - q.reportedDrops.total
+	dropped.audit = q.droppedLines.audit - q.reportedDrops.audit
 	q.reportedDrops = q.droppedLines
+
 	if len(q.queuedLines) > 0 {
 		line = q.queuedLines[0]
 		q.queuedLines[0] = nil
@@ -134,17 +152,22 @@ func (w queueWriter) Write(line []byte) (int, error) {
 	q := w.queue
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	switch {
-	case q.queuedBytes < maxQueuedBytes, w.isAudit && q.queuedBytes < maxQueuedAuditBytes:
-		q.queuedLines = append(q.queuedLines, append([]byte{}, line...))
-		q.queuedBytes += len(line)
-		q.stateChanged.Signal()
-	case w.isAudit:
-		q.droppedLines.audit++
-		fallthrough
-	default:
-		q.droppedLines.total++
+
+	limit := maxQueuedBytes
+	if w.isAudit {
+		limit = maxQueuedAuditBytes
 	}
+	if q.queuedBytes >= limit {
+		q.droppedLines.total++
+		if w.isAudit {
+			q.droppedLines.audit++
+		}
+		return len(line), nil
+	}
+
+	q.queuedLines = append(q.queuedLines, append([]byte{}, line...)) // a copy, because the handler reuses its buffer
+	q.queuedBytes += len(line)
+	q.stateChanged.Signal()
 	return len(line), nil
 }
 
@@ -163,9 +186,9 @@ func (h queueHandler) Handle(ctx context.Context, r slog.Record) error {
 }
 
 func (h queueHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return queueHandler{h.Handler.WithAttrs(attrs), h.auditHandler.WithAttrs(attrs), h.queue}
+	return queueHandler{Handler: h.Handler.WithAttrs(attrs), auditHandler: h.auditHandler.WithAttrs(attrs), queue: h.queue}
 }
 
 func (h queueHandler) WithGroup(name string) slog.Handler {
-	return queueHandler{h.Handler.WithGroup(name), h.auditHandler.WithGroup(name), h.queue}
+	return queueHandler{Handler: h.Handler.WithGroup(name), auditHandler: h.auditHandler.WithGroup(name), queue: h.queue}
 }

@@ -10,7 +10,7 @@ import (
 	"testing/synctest"
 )
 
-// blockedWriter blocks every write until its channel named open is closed.
+// blockedWriter blocks every write until its channel unblock is closed.
 type blockedWriter struct {
 	unblock chan struct{}
 	bytes.Buffer

@@ -1,5 +1,5 @@
-// Package telemetry has a process's spans and its log queue. It decides which addresses may serve metrics and
-// profiles. Package export serves these and sends the spans, and other packages define them.
+// Package telemetry provides a process's tracing spans and its non-blocking log queue, and decides which addresses may
+// serve metrics and profiles. Package export serves those addresses and sends the spans.
 package telemetry
 
 import (
@@ -23,22 +23,36 @@ type ListenAddresses struct {
 // Check validates the addresses. Unless insecure is set, it rejects an address that other
 // machines could read without authentication.
 func (a ListenAddresses) Check(hasTLS, insecure bool) error {
-	var errs []error
-	for _, endpoint := range []struct {
-		flag, address, exposes, fix string
-		safe                        bool
+	endpoints := []struct {
+		flag, address   string
+		exposes, remedy string // for the error message
+		isAuthenticated bool
 	}{
-		{"--metrics", a.Metrics, "the cluster's metrics", "give --tls-cert, --tls-key and --tls-ca, or listen on 127.0.0.1", hasTLS},
-		{"--pprof", a.Profiles, "the process's profiles and slow it down", "listen on 127.0.0.1", false},
-	} {
+		{
+			flag: "--metrics", address: a.Metrics, isAuthenticated: hasTLS,
+			exposes: "the cluster's metrics",
+			remedy:  "give --tls-cert, --tls-key and --tls-ca, or listen on 127.0.0.1",
+		},
+		{
+			flag: "--pprof", address: a.Profiles,
+			exposes: "the process's profiles and slow it down",
+			remedy:  "listen on 127.0.0.1",
+		},
+	}
+
+	var errs []error
+	for _, endpoint := range endpoints {
 		if endpoint.address == "" {
 			continue
 		}
 		if _, _, err := net.SplitHostPort(endpoint.address); err != nil {
 			errs = append(errs, fmt.Errorf("%s is %q; it must be HOST:PORT, an IPv6 address in brackets", endpoint.flag, endpoint.address))
-		} else if !endpoint.safe && !insecure && !identity.IsLoopbackAddress(endpoint.address) {
+			continue
+		}
+		isExposed := !endpoint.isAuthenticated && !identity.IsLoopbackAddress(endpoint.address)
+		if isExposed && !insecure {
 			errs = append(errs, fmt.Errorf("%s %s lets anyone who can reach it read %s: %s, or accept the risk with --insecure",
-				endpoint.flag, endpoint.address, endpoint.exposes, endpoint.fix))
+				endpoint.flag, endpoint.address, endpoint.exposes, endpoint.remedy))
 		}
 	}
 	return errors.Join(errs...)

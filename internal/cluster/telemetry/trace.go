@@ -28,15 +28,15 @@ func StartChildSpan(ctx context.Context, name string, attributes ...attribute.Ke
 // TraceParentHeader is the W3C Trace Context header that identifies a span.
 const TraceParentHeader = "traceparent"
 
-// TraceParent returns the Header value for the span in ctx, or "" if there is none.
+// TraceParent returns the TraceParentHeader value for the span in ctx, or "" if there is none.
 func TraceParent(ctx context.Context) string {
 	carrier := propagation.MapCarrier{}
 	propagation.TraceContext{}.Inject(ctx, carrier)
 	return carrier[TraceParentHeader]
 }
 
-// WithTraceParent returns a context with the remote span that a Header value identifies. It returns ctx if the
-// value is empty or invalid.
+// WithTraceParent returns a context with the remote span that a TraceParentHeader value identifies. It returns ctx if
+// the value is empty or invalid.
 func WithTraceParent(ctx context.Context, parent string) context.Context {
 	return propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{TraceParentHeader: parent})
 }

@@ -56,6 +56,7 @@ func Listen(a telemetry.ListenAddresses, log *slog.Logger) (*Server, error) {
 	return s, nil
 }
 
+// listenIfEnabled returns a nil listener if the address is empty.
 func listenIfEnabled(flag, address string) (net.Listener, error) {
 	if address == "" {
 		return nil, nil
@@ -92,9 +93,12 @@ func listenerAddress(l net.Listener) string {
 // Run serves the metrics and profiles until ctx ends. Call it only once. The reloader holds the process's
 // certificate, and is nil without TLS.
 func (s *Server) Run(ctx context.Context, reloader *identity.Reloader, metrics ...prometheus.Collector) error {
-	if s.addresses.Check(reloader != nil, false) != nil {
+	const insecure = false // to find out whether the addresses passed their Check only because of --insecure
+	hasTLS := reloader != nil
+	if err := s.addresses.Check(hasTLS, insecure); err != nil {
 		s.log.Warn("metrics or profiles are served without authentication (--insecure)", "metrics", s.MetricsAddr(), "pprof", s.ProfilesAddr())
 	}
+
 	var serving errgroup.Group
 	if s.metricsListener != nil {
 		serving.Go(func() error { return s.serve(ctx, s.metricsListener, reloader, s.metricsHandler(reloader, metrics)) })
@@ -103,7 +107,7 @@ func (s *Server) Run(ctx context.Context, reloader *identity.Reloader, metrics .
 		serving.Go(func() error { return s.serve(ctx, s.profilesListener, nil, profilesHandler()) })
 	}
 	err := serving.Wait()
-	<-ctx.Done()
+	<-ctx.Done() // even if both endpoints are disabled
 	return err
 }
 
@@ -114,8 +118,13 @@ func (s *Server) serve(ctx context.Context, listener net.Listener, reloader *ide
 	if reloader != nil {
 		listener = tls.NewListener(listener, reloader.ServerTLSConfig())
 	}
+
 	server := &http.Server{
-		Handler: handler, ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout, MaxHeaderBytes: maxHeaderBytes,
+		Handler:        handler,
+		ReadTimeout:    readTimeout,
+		WriteTimeout:   writeTimeout,
+		IdleTimeout:    idleTimeout,
+		MaxHeaderBytes: maxHeaderBytes,
 		// Log at debug level, because most of these errors are failed handshakes.
 		ErrorLog: slog.NewLogLogger(s.log.Handler(), slog.LevelDebug),
 		ConnState: func(c net.Conn, state http.ConnState) {
@@ -127,9 +136,12 @@ func (s *Server) serve(ctx context.Context, listener net.Listener, reloader *ide
 			}
 		},
 	}
+
 	// Force a new handshake for each request, so that the client's certificate is checked every time.
 	server.SetKeepAlivesEnabled(false)
-	defer context.AfterFunc(ctx, func() { server.Close() })()
+
+	stopWatching := context.AfterFunc(ctx, func() { server.Close() })
+	defer stopWatching()
 	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
 		return err
 	}
@@ -143,14 +155,17 @@ func (s *Server) metricsHandler(reloader *identity.Reloader, extraCollectors []p
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	if reloader != nil {
 		registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "millrace_certificate_expiry_timestamp_seconds", Help: "When the process's own certificate expires, in seconds since 1970.",
+			Name: "millrace_certificate_expiry_timestamp_seconds",
+			Help: "When the process's own certificate expires, in seconds since 1970.",
 		}, func() float64 { return float64(reloader.ExpiresAt().Unix()) }))
 	}
 	if queue := telemetry.QueueFromLogger(s.log); queue != nil {
 		registry.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
-			Name: "millrace_log_lines_dropped_total", Help: "Log lines that were dropped, because the log's reader was too slow.",
+			Name: "millrace_log_lines_dropped_total",
+			Help: "Log lines that were dropped, because the log's reader was too slow.",
 		}, func() float64 { return float64(queue.DroppedLineCount()) }))
 	}
+
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
 	if reloader != nil {

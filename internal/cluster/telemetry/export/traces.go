@@ -21,10 +21,12 @@ const spanFlushTimeout = 2 * time.Second
 // environment variables (OTEL_EXPORTER_OTLP_ENDPOINT and others). Without an endpoint, tracing
 // is off. Call flush before the process exits.
 func StartTraceExporter(service, version string, log *slog.Logger) (flush func(), err error) {
-	if os.Getenv("OTEL_EXPORTER_OTLP_ENDPOINT")+os.Getenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") == "" ||
-		os.Getenv("OTEL_SDK_DISABLED") == "true" || os.Getenv("OTEL_TRACES_EXPORTER") == "none" {
+	hasEndpoint := os.Getenv("OTEL_EXPORTER_OTLP_ENDPOINT") != "" || os.Getenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") != ""
+	isDisabled := os.Getenv("OTEL_SDK_DISABLED") == "true" || os.Getenv("OTEL_TRACES_EXPORTER") == "none"
+	if !hasEndpoint || isDisabled {
 		return func() {}, nil
 	}
+
 	exporter, err := otlptracegrpc.New(context.Background()) // connects lazily
 	if err != nil {
 		return nil, fmt.Errorf("send traces: %w", err)
@@ -35,6 +37,7 @@ func StartTraceExporter(service, version string, log *slog.Logger) (flush func()
 	if err != nil {
 		return nil, fmt.Errorf("describe this process for traces: %w", err)
 	}
+
 	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("spans not exported", "error", err) }))
 	provider := sdktrace.NewTracerProvider(sdktrace.WithBatcher(exporter), sdktrace.WithResource(process))
 	otel.SetTracerProvider(provider)

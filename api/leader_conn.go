@@ -9,7 +9,6 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"golang.org/x/net/http/httpproxy"
 	"google.golang.org/grpc"
@@ -176,22 +175,6 @@ func (l *leaderConn) Invoke(ctx context.Context, method string, in, out any, opt
 	})
 }
 
-// isRetryable reports whether a retry could succeed. Once a coordinator has answered, an outage is assumed to be
-// temporary. Until then, each address gets one try.
-//
-// A call is also retried if its connection broke after the TLS handshake. When a client is banned, the server
-// closes its connections without giving a reason, and only the next handshake reports the ban.
-func (l *leaderConn) isRetryable(err error, retry *backoff) bool {
-	switch CodeOf(err) {
-	case NotLeader:
-		return true
-	case Unavailable:
-		hasUntriedAddress := retry.failedAttempts+1 < len(l.addresses)
-		return l.hasReachedCoordinator.Load() || l.tlsHandshakeSeen.Load() || hasUntriedAddress
-	}
-	return false
-}
-
 // tlsHandshakeDetector is a gRPC stats handler that records whether any TLS handshake has succeeded.
 type tlsHandshakeDetector struct{ atomic.Bool }
 
@@ -271,37 +254,4 @@ func (l *leaderConn) Close() error {
 	clear(l.openCallsByConn)
 	l.currentConn = nil
 	return errors.Join(errs...)
-}
-
-// minRetryDelay and maxRetryDelay are the shortest and the longest pause between retries. Until a standby takes over,
-// it redirects the client to the lost leader, so the client may need two pauses to find the new leader.
-const minRetryDelay, maxRetryDelay = 50 * time.Millisecond, 500 * time.Millisecond
-
-// backoff counts failed attempts and waits between them.
-type backoff struct {
-	failedAttempts int
-	delay          time.Duration
-}
-
-// wait sleeps before the next attempt. It returns false if ctx ends first.
-func (b *backoff) wait(ctx context.Context) bool {
-	b.failedAttempts++
-	b.delay = min(max(2*b.delay, minRetryDelay), maxRetryDelay)
-	timer := time.NewTimer(b.delay)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-		return false
-	case <-timer.C:
-		return true
-	}
-}
-
-// canReopenStream reports whether a stream that has failed with err is worth reopening. The argument hasReceivedData
-// says whether this stream or an earlier attempt has delivered data, which shows that the outage is temporary.
-func (c *Client) canReopenStream(err error, hasReceivedData bool, retry *backoff) bool {
-	if hasReceivedData && CodeOf(err) == Unavailable {
-		return true
-	}
-	return c.leaderConn != nil && c.leaderConn.isRetryable(err, retry)
 }

@@ -102,3 +102,52 @@ func (l *leaderConn) probeLogWrite(ctx context.Context) error {
 	_, err := pb.NewJobServiceClient(l).ListJobs(ctx, &pb.ListJobsRequest{PageSize: 1})
 	return err
 }
+
+// isRetryable reports whether a retry could succeed. Once a coordinator has answered, an outage is assumed to be
+// temporary. Until then, each address gets one try.
+//
+// A call is also retried if its connection broke after the TLS handshake. When a client is banned, the server
+// closes its connections without giving a reason, and only the next handshake reports the ban.
+func (l *leaderConn) isRetryable(err error, retry *backoff) bool {
+	switch CodeOf(err) {
+	case NotLeader:
+		return true
+	case Unavailable:
+		hasUntriedAddress := retry.failedAttempts+1 < len(l.addresses)
+		return l.hasReachedCoordinator.Load() || l.tlsHandshakeSeen.Load() || hasUntriedAddress
+	}
+	return false
+}
+
+// canReopenStream reports whether a stream that has failed with err is worth reopening. The argument hasReceivedData
+// says whether this stream or an earlier attempt has delivered data, which shows that the outage is temporary.
+func (c *Client) canReopenStream(err error, hasReceivedData bool, retry *backoff) bool {
+	if hasReceivedData && CodeOf(err) == Unavailable {
+		return true
+	}
+	return c.leaderConn != nil && c.leaderConn.isRetryable(err, retry)
+}
+
+// minRetryDelay and maxRetryDelay are the shortest and the longest pause between retries. Until a standby takes over,
+// it redirects the client to the lost leader, so the client may need two pauses to find the new leader.
+const minRetryDelay, maxRetryDelay = 50 * time.Millisecond, 500 * time.Millisecond
+
+// backoff counts failed attempts and waits between them.
+type backoff struct {
+	failedAttempts int
+	delay          time.Duration
+}
+
+// wait sleeps before the next attempt. It returns false if ctx ends first.
+func (b *backoff) wait(ctx context.Context) bool {
+	b.failedAttempts++
+	b.delay = min(max(2*b.delay, minRetryDelay), maxRetryDelay)
+	timer := time.NewTimer(b.delay)
+	defer timer.Stop()
+	select {
+	case <-ctx.Done():
+		return false
+	case <-timer.C:
+		return true
+	}
+}

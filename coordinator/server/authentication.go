@@ -1,0 +1,63 @@
+package server
+
+import (
+	"errors"
+
+	"google.golang.org/grpc"
+
+	"github.com/millrace/millrace/internal/cluster/identity"
+)
+
+// authentication holds the means by which a coordinator authenticates connections. The zero value authenticates nobody.
+type authentication struct {
+	serverOptions   []grpc.ServerOption
+	peerDialOptions []grpc.DialOption // for calls to other coordinators
+	signer          *identity.Signer  // nil without Config.CAKeyFile
+}
+
+// setUpAuthentication chooses how to authenticate connections. Without TLS, the coordinator accepts only its own Unix
+// user, unless Config.Insecure is set.
+func (s *Server) setUpAuthentication() (authentication, error) {
+	switch {
+	case s.config.TLS.Set():
+		return s.setUpTLS()
+	case s.config.CAKeyFile != "":
+		return authentication{}, errors.New("--tls-ca-key also needs --tls-cert, --tls-key and --tls-ca")
+	case s.config.Insecure:
+		return authentication{}, nil
+	}
+	return authentication{
+		serverOptions:   []grpc.ServerOption{grpc.Creds(identity.SameUserCredentials())},
+		peerDialOptions: []grpc.DialOption{grpc.WithTransportCredentials(identity.SameUserCredentials())},
+	}, nil
+}
+
+// setUpTLS loads the coordinator's certificate into s.certReloader, and returns the credentials for mutual TLS.
+func (s *Server) setUpTLS() (authentication, error) {
+	s.renewOwnCertificateIfDue() // it may have expired while the coordinator was down
+	reloader, err := identity.OpenReloader(s.config.TLS)
+	if err != nil {
+		return authentication{}, err
+	}
+	if err := reloader.RequireOwnRole(identity.Coordinator); err != nil {
+		return authentication{}, err
+	}
+
+	reloader.StartLogging(s.config.Logger)
+	s.certReloader = reloader
+	s.config.Coordinator.Bans = reloader.Bans()
+	s.config.Coordinator.CertificateExpiry = reloader.ExpiresAt
+
+	var signer *identity.Signer
+	if s.config.CAKeyFile != "" {
+		if signer, err = reloader.NewSigner(s.config.CAKeyFile, s.config.CertValidity); err != nil {
+			return authentication{}, err
+		}
+	}
+	return authentication{
+		// TLS already buffers its input, so gRPC's read buffer would only waste 32 KiB per connection.
+		serverOptions:   []grpc.ServerOption{grpc.Creds(reloader.ServerCredentials()), grpc.ReadBufferSize(0)},
+		peerDialOptions: []grpc.DialOption{grpc.WithTransportCredentials(reloader.ClientCredentials(identity.Coordinator))},
+		signer:          signer,
+	}, nil
+}

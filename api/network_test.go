@@ -122,9 +122,6 @@ func (c *smallMTUConn) Write(p []byte) (int, error) {
 	return c.Conn.Write(p)
 }
 
-// advance lets time pass on the fake clock of synctest.
-func advance(d time.Duration) { time.Sleep(d) }
-
 func succeed(context.Context) error { return nil }
 
 func hang(ctx context.Context) error {
@@ -136,7 +133,7 @@ func hang(ctx context.Context) error {
 func breakEvery(d time.Duration, n int32) func(context.Context) error {
 	var calls atomic.Int32
 	return func(context.Context) error {
-		advance(d)
+		time.Sleep(d)
 		if calls.Add(1) <= n {
 			return errBroken
 		}
@@ -168,16 +165,16 @@ func TestOutage_ReportedOnceAndCallsResumePromptly(t *testing.T) {
 			ended := make(chan error, 2)
 			go func() { ended <- watchToEnd(t, client) }()
 			go func() { ended <- uploadOne(t, client) }()
-			advance(5 * time.Minute)
+			time.Sleep(5 * time.Minute)
 			f.isDown.Store(false)
-			advance(3 * time.Second)
+			time.Sleep(3 * time.Second)
 			if len(ended) != 2 {
 				t.Error("calls are still waiting although the coordinator is back")
 			}
 			if err := errors.Join(<-ended, <-ended); err != nil || f.outageReports.Load() != outage+1 {
 				t.Errorf("outage %d: got %v and %d reports in total", outage+1, err, f.outageReports.Load())
 			}
-			advance(time.Minute)
+			time.Sleep(time.Minute)
 		}
 	})
 }
@@ -215,7 +212,7 @@ func TestUpload_SurvivesTwoDisconnects(t *testing.T) {
 
 func TestLeaderConn_ClosesReplacedConnectionAfterLastCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := &remoteLeader{handle: func(context.Context) error { advance(time.Minute); return nil }}
+		f := &remoteLeader{handle: func(context.Context) error { time.Sleep(time.Minute); return nil }}
 		client, _ := f.client(t)
 		watch := must.Get(client.jobService.WatchJob(t.Context(), &pb.WatchJobRequest{}))
 		if _, err := client.Get(t.Context(), "j"); CodeOf(err) != Unavailable {

@@ -158,10 +158,10 @@ func TestAttach_AcceptsRestartWithClockSetBack(t *testing.T) {
 		w.wantError("a second process beside a live one", twin.awaitSessionEnd(), api.Conflict)
 		first.hangUp()
 		// Wait for more than three heartbeat intervals.
-		advanceTime(4 * time.Second)
+		time.Sleep(4 * time.Second)
 		w.openSession().handshake(startedAt(2000))
 		// This worker process falls silent, but its connection stays open.
-		advanceTime(4 * time.Second)
+		time.Sleep(4 * time.Second)
 		w.openSession().handshake(startedAt(1000))
 	})
 }

@@ -44,7 +44,7 @@ func TestWallClock_ForwardJumpExpiresNoJob(t *testing.T) {
 		defer second.close()
 		check := func(w *testCoordinator) {
 			t.Helper()
-			advanceTime(time.Minute)
+			time.Sleep(time.Minute)
 			_, err := w.client.Get(w.ctx, ended)
 			must.OK(w, err)
 			if job, err := w.client.Get(w.ctx, live); err != nil || api.Ended(job.GetState()) {
@@ -62,7 +62,7 @@ func TestWallClock_ForwardJumpExpiresNoJob(t *testing.T) {
 		third := newTestCoordinator(t, net, durableConfig(s, firstAddress))
 		defer third.close()
 		check(third)
-		advanceTime(time.Hour)
+		time.Sleep(time.Hour)
 		_, err := third.client.Get(third.ctx, ended)
 		third.wantError("the job after its keep time", err, api.NotFound)
 	})
@@ -82,7 +82,7 @@ func TestWallClock_NewLeaderIgnoresPredecessorsJump(t *testing.T) {
 			nextClock.Store(int64(-time.Second))
 			second := newTestCoordinator(t, net, nextClock.applyTo(durableConfig(s, firstAddress)))
 			defer second.close()
-			advanceTime(59 * time.Minute)
+			time.Sleep(59 * time.Minute)
 			_, err := second.client.Get(second.ctx, id)
 			must.OK(second, err)
 		})
@@ -111,7 +111,7 @@ func TestWallClock_JobTimesFollowCorrection(t *testing.T) {
 			}
 			check(first)
 			// Let time pass without any log entry, so that the next leader can't learn of it from the log.
-			advanceTime(20 * time.Minute)
+			time.Sleep(20 * time.Minute)
 			first.kill()
 			second := newTestCoordinator(t, net, durableConfig(s, firstAddress))
 			defer second.close()

@@ -81,13 +81,13 @@ func TestFailover_ClientsLeaveLeaderWithFailedStore(t *testing.T) {
 		upload, err := pb.NewJobServiceClient(first.conn).UploadFile(first.ctx)
 		must.OK(first, err)
 		must.OK(first, upload.Send(&pb.UploadFileRequest{Id: uploading.GetId()}))
-		advanceTime(time.Second)
+		time.Sleep(time.Second)
 
 		own.isBlocked.Store(true)
 		_, err = first.client.List(first.ctx, 0)
 		first.wantError("a call", err, api.Unavailable)
 		first.wantError("the upload", upload.RecvMsg(&pb.UploadFileResponse{}), api.Unavailable)
-		advanceTime(5 * time.Second)
+		time.Sleep(5 * time.Second)
 		first.c.ObserveMember(*next.Load())
 		f := second.attach("w1", 1)
 		f.sendCredit(2)
@@ -106,7 +106,7 @@ func TestFailover_IdleLeaderStepsDownOnGossip(t *testing.T) {
 		// The second coordinator has its own network, so it can't reach the first.
 		second := newTestCoordinator(t, &fakeNetwork{}, withLeaderAnnouncement(durableConfig(s, secondAddress), &next))
 		defer second.close()
-		advanceTime(5 * time.Second)
+		time.Sleep(5 * time.Second)
 		first.c.ObserveMember(*next.Load())
 		synctest.Wait()
 		if first.c.routing.Load().leader != nil {
@@ -134,7 +134,7 @@ func TestFailover_DuplicateAddressStopsFirstCoordinator(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
 		first, ended := runWithoutServer(t, durableConfig(s, firstAddress))
-		advanceTime(time.Second)
+		time.Sleep(time.Second)
 		second := newTestCoordinator(t, &fakeNetwork{}, durableConfig(s, firstAddress))
 		defer second.close()
 		second.submitReadOnce("")
@@ -170,7 +170,7 @@ func TestStandby_DoesNotDeposeLeaderOverSlowLink(t *testing.T) {
 		})}
 		second, _ := runWithoutServer(t, config)
 		for range 10 {
-			advanceTime(time.Second)
+			time.Sleep(time.Second)
 			second.ObserveMember(coordinatorMember(firstAddress, 1, gossip.Dead))
 		}
 		first.submitReadOnce("")
@@ -198,16 +198,16 @@ func TestStandby_ExplainsWhyItWaits(t *testing.T) {
 		expect(first, true, 1, "")
 		expect(second, false, 1, "connect them with --join")
 		first.c.ObserveMember(coordinatorMember(secondAddress, 0, gossip.Alive))
-		advanceTime(time.Second)
+		time.Sleep(time.Second)
 		expect(second, false, 1, firstAddress+" leads; this standby takes over if the leader is silent for 1.5s")
 		own.isBlocked.Store(true)
 		first.kill()
-		advanceTime(2 * time.Second)
+		time.Sleep(2 * time.Second)
 		expect(second, false, 1, "takes over unless another coordinator leads")
-		advanceTime(10 * time.Second)
+		time.Sleep(10 * time.Second)
 		expect(second, false, 1, "store fails: the store has not completed a request for 5s; try again later")
 		own.isBlocked.Store(false)
-		advanceTime(time.Minute)
+		time.Sleep(time.Minute)
 		expect(second, true, 2, "")
 	})
 }

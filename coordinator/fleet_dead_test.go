@@ -60,18 +60,18 @@ func TestDeadWorker_IsListedOnlyAfterUnplannedExit(t *testing.T) {
 		"its farewell comes late": {happens: func(w *testCoordinator, f *fakeWorker) {
 			w.refusePortProbes()
 			f.hangUp()
-			advanceTime(time.Second)
+			time.Sleep(time.Second)
 			w.gossipWorkerState(gossip.Left)
 		}},
 		"frozen, and resumed": {happens: func(w *testCoordinator, f *fakeWorker) {
 			w.gossipWorkerState(gossip.Dead)
-			advanceTime(5 * time.Second)
+			time.Sleep(5 * time.Second)
 			w.gossipWorkerState(gossip.Alive)
 			f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}})
 		}},
 		"started again": {happens: func(w *testCoordinator, f *fakeWorker) {
 			f.hangUp()
-			advanceTime(time.Minute)
+			time.Sleep(time.Minute)
 			w.attach("w", 2)
 		}},
 	} {
@@ -83,7 +83,7 @@ func TestDeadWorker_IsListedOnlyAfterUnplannedExit(t *testing.T) {
 				w.gossipWorkerState(gossip.Alive)
 				began := time.Now()
 				c.happens(w, f)
-				advanceTime(59 * time.Minute)
+				time.Sleep(59 * time.Minute)
 				got := w.workers()["w"]
 				if dead := got.GetState() == pb.WorkerState_WORKER_STATE_DEAD; dead != (c.cause != "") {
 					w.Fatalf("got %v", got)
@@ -96,7 +96,7 @@ func TestDeadWorker_IsListedOnlyAfterUnplannedExit(t *testing.T) {
 				if !strings.Contains(got.Reason, c.cause) || after != c.after || got.Labels["disk"] != "fast" || got.Address == "" {
 					w.Errorf("got %v, dead after %v; want %q after %v", got, after, c.cause, c.after)
 				}
-				advanceTime(2 * time.Minute)
+				time.Sleep(2 * time.Minute)
 				if got := w.workers()["w"]; got.GetState() == pb.WorkerState_WORKER_STATE_DEAD {
 					w.Errorf("after an hour: got %v", got)
 				}
@@ -112,7 +112,7 @@ func TestDeadWorker_IsExcludedFromCountsAndDrains(t *testing.T) {
 		f.handshake(newAttach())
 		w.gossipWorkerState(gossip.Alive)
 		f.hangUp()
-		advanceTime(time.Second)
+		time.Sleep(time.Second)
 		metrics, err := w.c.Metrics()
 		must.OK(w, err)
 		for _, m := range metrics {
@@ -137,7 +137,7 @@ func TestDeadWorker_CanBeUncordoned(t *testing.T) {
 		_, err := w.client.Cordon(w.ctx, selectorByName("w"))
 		must.OK(w, err)
 		f.hangUp()
-		advanceTime(time.Minute)
+		time.Sleep(time.Minute)
 		if list, err := w.client.Workers(w.ctx); err != nil || len(list) != 1 || list[0].Died == nil {
 			t.Errorf("got %v, %v, want one dead worker", list, err)
 		}
@@ -190,7 +190,7 @@ func TestInspect_WorkerDetailShowsOnlyPermittedJobs(t *testing.T) {
 		}
 
 		f.hangUp()
-		advanceTime(time.Minute)
+		time.Sleep(time.Minute)
 		if d := w.workerDetail(job.User, "w"); d.Worker.GetDied() == nil || len(d.Batches) > 0 || len(d.Failures) != 10 {
 			t.Errorf("after its death: got %v", d)
 		}
@@ -217,7 +217,7 @@ func TestDeadWorker_ExcludesOrderlyExitDuringFailover(t *testing.T) {
 			second.submitReadOnce("")
 			second.gossipWorkerState(end)
 			second.gossipWorkerState(gossip.Unknown)
-			advanceTime(time.Minute)
+			time.Sleep(time.Minute)
 			second.wantMetric("workers_dead", boolToFloat(end == gossip.Dead))
 		})
 	}

@@ -78,12 +78,12 @@ func TestScalePool_SurvivesFailover(t *testing.T) {
 			_, err := client.ScalePool(second.ctx, &pb.ScalePoolRequest{Min: new(uint32(6)), Max: new(uint32(6))})
 			done <- err
 		}()
-		advanceTime(time.Second)
+		time.Sleep(time.Second)
 		first.kill()
-		advanceTime(15 * time.Second)
+		time.Sleep(15 * time.Second)
 
 		second.reportPool(p)
-		advanceTime(3 * time.Second)
+		time.Sleep(3 * time.Second)
 		requested := second.reportPool(p).GetRequested()
 		if len(done) > 0 {
 			t.Fatalf("the call returned before the pool adopted the range: %v", <-done)

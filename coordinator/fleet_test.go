@@ -106,8 +106,8 @@ func TestLogging_SessionRefusalsAreRateLimited(t *testing.T) {
 			second := w.openSession()
 			second.send(&workpb.SessionRequest{Attach: newAttach(func(a *workpb.Attach) { a.Session, a.Incarnation = 20, 20 })})
 			w.wantError("a second process with the same name", second.awaitSessionEnd(), api.Conflict)
-			if advanceTime(time.Second); i == 28 {
-				advanceTime(time.Minute)
+			if time.Sleep(time.Second); i == 28 {
+				time.Sleep(time.Minute)
 			}
 			first.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: uint64(i + 1)}})
 			first.receiveUntil(func() bool { return first.received.AckedHeartbeat == uint64(i+1) })

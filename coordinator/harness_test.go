@@ -167,9 +167,6 @@ func newPlan(batches int64) *workpb.Plan {
 	}
 }
 
-// advanceTime lets fake time pass.
-func advanceTime(d time.Duration) { time.Sleep(d) }
-
 // wantError fails the test unless err has the code.
 func (w *testCoordinator) wantError(what string, err error, code api.Code) *api.Error {
 	w.Helper()

@@ -45,7 +45,7 @@ func TestInspect_OverviewHasCountsAndUsageHistory(t *testing.T) {
 		f.nextGrants(3)
 		waits := w.submitReadOnce("", func(s *pb.JobSpec) { s.Labels = map[string]string{"disk": "fast"} })
 		w.attach("idle", 1)
-		advanceTime(11 * time.Minute)
+		time.Sleep(11 * time.Minute)
 		o := w.inspect().Overview
 		got := fmt.Sprint(o.Workers, o.Slots, o.BusySlots, o.RunningJobs, o.WaitingJobs, len(o.History), o.History[0].BusySlots)
 		if want := "2 8192 3 1 1 120 3"; got != want {
@@ -71,7 +71,7 @@ func TestInspect_FlagsLaggingStream(t *testing.T) {
 		f.reportPlan(p)
 		lease := f.nextGrant()
 		check := func(when string, want int) {
-			advanceTime(time.Second)
+			time.Sleep(time.Second)
 			answer := w.inspect(id)
 			o, reasons := answer.Overview, answer.Jobs[0].Job.Stats.Reasons
 			if int(o.StreamsBehind) != want || strings.Count(fmt.Sprint(o.Attention), "9s behind") != want || len(reasons) != want {
@@ -168,7 +168,7 @@ func TestSecrets_AreMaskedForWebPages(t *testing.T) {
 			o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_FATAL, &pb.Failure{Message: "wrong key " + secret}
 			f.report(o)
 			w.waitForState(job.Id, pb.JobState_JOB_STATE_FAILED)
-			advanceTime(time.Minute)
+			time.Sleep(time.Minute)
 			answer := w.inspect(job.Id)
 			if strings.Contains(answer.String(), secret) || !strings.Contains(fmt.Sprint(answer.Overview.Attention), "wrong key (hidden)") {
 				t.Errorf("got %v", answer)
@@ -202,7 +202,7 @@ func TestStaleRead_DoesNotConsumeResultOrWriteLog(t *testing.T) {
 		if n := w.countLogEntries() - before; n != 0 {
 			t.Errorf("the page wrote %d log entries", n)
 		}
-		advanceTime(2 * resumeGracePeriod)
+		time.Sleep(2 * resumeGracePeriod)
 		if got := w.readResult(id); got != "x\nx" {
 			t.Errorf("the result's own reader got %q", got)
 		}

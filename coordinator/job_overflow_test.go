@@ -103,7 +103,7 @@ func TestOverflow_LargeSpecGoesToStore(t *testing.T) {
 			t.Error("the spec for a replay differs from the job")
 		}
 		must.OK(w, w.client.Remove(w.ctx, job.GetId()))
-		advanceTime(time.Second)
+		time.Sleep(time.Second)
 		if left := w.listJobObjects(); len(left) > 0 {
 			t.Errorf("objects of the removed job remain: %v", left)
 		}

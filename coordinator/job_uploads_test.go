@@ -84,7 +84,7 @@ func TestUpload_JobWaitsForAllFiles(t *testing.T) {
 		must.OK(w, err)
 		w.wantError("a file for a job that has ended", w.client.Upload(w.ctx, job.GetId(), files, nil), api.Conflict)
 		must.OK(w, w.client.Remove(w.ctx, job.GetId()))
-		advanceTime(time.Second)
+		time.Sleep(time.Second)
 		if got := w.listJobObjects(); len(got) > 0 {
 			t.Errorf("objects of the removed job remain: %v", got)
 		}
@@ -103,7 +103,7 @@ func TestUpload_InactivityFailsJob(t *testing.T) {
 		// Send the file slowly, in five steps.
 		for range 5 {
 			must.OK(w, stream.Send(&pb.UploadFileRequest{Id: job.GetId(), Data: []byte("f")}))
-			advanceTime(8 * time.Minute)
+			time.Sleep(8 * time.Minute)
 		}
 		if now, err := w.client.Get(w.ctx, job.GetId()); err != nil || !now.GetUploading() {
 			t.Errorf("after a slow upload: got the job %v, %v, want it still uploading", now, err)
@@ -113,7 +113,7 @@ func TestUpload_InactivityFailsJob(t *testing.T) {
 		if len(w.listJobObjects()) != 1 {
 			t.Errorf("got the objects %v, want one", w.listJobObjects())
 		}
-		advanceTime(20 * time.Minute)
+		time.Sleep(20 * time.Minute)
 		failed, err := w.client.Get(w.ctx, job.GetId())
 		if must.OK(w, err); !strings.Contains(failed.GetFailure().GetMessage(), "uploaded nothing for 10m0s") {
 			t.Errorf("got the job %v, want it failed by the upload timeout", failed)

@@ -91,7 +91,7 @@ func TestWatchJob_SlowWatcherSkipsUpdates(t *testing.T) {
 			seen <- n
 		}()
 		for _, l := range f.nextGrants(batches) {
-			advanceTime(2 * minWatchUpdateInterval)
+			time.Sleep(2 * minWatchUpdateInterval)
 			f.completeLease(l, "")
 		}
 		if n := <-seen; n <= batches {

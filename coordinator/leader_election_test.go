@@ -15,10 +15,10 @@ import (
 func inPartition(t *testing.T, s store.Store, test func(leader, standby *testCoordinator)) {
 	withCoordinator(t, durableConfig(s, firstAddress), func(leader *testCoordinator) {
 		leader.c.ObserveMember(coordinatorMember(secondAddress, 0, gossip.Alive))
-		advanceTime(time.Second)
+		time.Sleep(time.Second)
 		standby := newTestCoordinator(leader.TB, &fakeNetwork{}, durableConfig(s, secondAddress))
 		defer standby.close()
-		advanceTime(time.Second)
+		time.Sleep(time.Second)
 		test(leader, standby)
 	})
 }
@@ -32,9 +32,9 @@ func (w *testCoordinator) wantLeaderOfTerm(term uint64) {
 
 func (w *testCoordinator) wantEntriesPerSecond(want uint64) {
 	w.Helper()
-	advanceTime(5*time.Second + time.Millisecond)
+	time.Sleep(5*time.Second + time.Millisecond)
 	before := must.Get(w.client.DescribeCoordinator(w.ctx)).GetEntry()
-	advanceTime(10 * time.Second)
+	time.Sleep(10 * time.Second)
 	if got := must.Get(w.client.DescribeCoordinator(w.ctx)).GetEntry() - before; got != 10*want {
 		w.Errorf("got %d entries in 10s, want %d", got, 10*want)
 	}
@@ -45,11 +45,11 @@ func TestElection_IsolatedStandbyWaitsUntilLeaderDies(t *testing.T) {
 		leader.c.ObserveMember(coordinatorMember(secondAddress, 0, gossip.Dead))
 		leader.c.ObserveMember(coordinatorMember(secondAddress, 0, gossip.Unknown))
 		standby.c.ObserveMember(coordinatorMember(firstAddress, 1, gossip.Dead))
-		advanceTime(time.Minute)
+		time.Sleep(time.Minute)
 		leader.wantLeaderOfTerm(1)
 
 		leader.kill()
-		advanceTime(2 * time.Second)
+		time.Sleep(2 * time.Second)
 		standby.wantLeaderOfTerm(2)
 	})
 }
@@ -58,9 +58,9 @@ func TestElection_StoreOutageDoesNotDeposeLeader(t *testing.T) {
 	s := &unreachableStore{gatedStore{Store: store.NewMemory()}}
 	inPartition(t, s, func(leader, _ *testCoordinator) {
 		s.isBlocked.Store(true)
-		advanceTime(30 * time.Second) // the outage ends just as the leader's blocked write times out
+		time.Sleep(30 * time.Second) // the outage ends just as the leader's blocked write times out
 		s.isBlocked.Store(false)
-		advanceTime(time.Minute)
+		time.Sleep(time.Minute)
 		leader.wantLeaderOfTerm(1)
 	})
 }
@@ -75,11 +75,11 @@ func TestElection_IsolatedLeaderIsReplacedOnce(t *testing.T) {
 				if standby.c.routing.Load().rejectErr != nil {
 					standby.openSession()
 				}
-				advanceTime(time.Second)
+				time.Sleep(time.Second)
 			}
 			s.isSlow.Store(false)
 			standby.wantLeaderOfTerm(2)
-			advanceTime(time.Minute)
+			time.Sleep(time.Minute)
 			standby.wantLeaderOfTerm(2)
 		})
 	}
@@ -92,7 +92,7 @@ func TestElection_UnknownStandbyCausesOnlyTwoTakeovers(t *testing.T) {
 		standby := newTestCoordinator(leader.TB, &fakeNetwork{}, durableConfig(s, secondAddress))
 		defer standby.close()
 		for range 10 {
-			advanceTime(5 * time.Second)
+			time.Sleep(5 * time.Second)
 			for _, w := range []*testCoordinator{leader, standby} {
 				_, _ = w.client.List(w.ctx, 0) // a deposed leader finds out when it writes
 			}

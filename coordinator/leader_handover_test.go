@@ -137,7 +137,7 @@ func TestLogging_WarnsOfCoordinatorWithDifferentStore(t *testing.T) {
 				// The second coordinator has its own network, so it can't reach the first.
 				second := newTestCoordinator(first.TB, &fakeNetwork{}, withLeaderAnnouncement(durableConfig(c.store(first), secondAddress), &other))
 				defer second.close()
-				advanceTime(10 * time.Second)
+				time.Sleep(10 * time.Second)
 				first.c.ObserveMember(*other.Load())
 				synctest.Wait()
 			})

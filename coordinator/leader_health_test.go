@@ -78,7 +78,7 @@ func TestWatchdog_HungLeaderIsReplaced(t *testing.T) {
 			}
 			logs <- err
 		}()
-		advanceTime(time.Second)
+		time.Sleep(time.Second)
 
 		wake := first.hangEventLoop()
 		defer wake()
@@ -107,7 +107,7 @@ func TestWatchdog_HungLeaderIsReplaced(t *testing.T) {
 		if len(f.received.Grants) > 0 {
 			t.Errorf("the deposed leader granted %v", f.received.Grants)
 		}
-		advanceTime(time.Minute)
+		time.Sleep(time.Minute)
 		_, err = first.client.AllowStale().Get(first.ctx, id)
 		if e := first.wantError("a call to the old leader", err, api.NotLeader); e.Leader != secondAddress || !first.isServing("") {
 			t.Errorf("got the leader %q, want %q from a healthy standby", e.Leader, secondAddress)
@@ -142,14 +142,14 @@ func TestWatchdog_ResumedLeaderServesOnlyAfterLogWrite(t *testing.T) {
 		id := w.submitReadOnce("").GetId()
 		wake := w.hangEventLoop()
 		defer wake()
-		advanceTime(time.Minute)
+		time.Sleep(time.Minute)
 		s.isBlocked.Store(true)
 		wake()
 		synctest.Wait()
 		_, err := w.client.AllowStale().Get(w.ctx, id)
 		w.wantError("a call before the entry", err, api.Unavailable)
 		s.isBlocked.Store(false)
-		advanceTime(time.Minute)
+		time.Sleep(time.Minute)
 		_, err = w.client.Get(w.ctx, id)
 		must.OK(w, err)
 	})
@@ -165,13 +165,13 @@ func TestWatchdog_SlowCoordinatorsStayHealthy(t *testing.T) {
 		first.submitReadOnce("")
 		second := newTestCoordinator(t, net, durableConfig(s, secondAddress))
 		defer second.close()
-		advanceTime(time.Minute)
+		time.Sleep(time.Minute)
 		wake := second.hangEventLoop()
-		advanceTime(time.Minute)
+		time.Sleep(time.Minute)
 		healthy := second.isServing("")
 		wake()
 		for range 10 {
-			first.c.enqueueInAnyTerm(func() { advanceTime(8 * time.Second) })
+			first.c.enqueueInAnyTerm(func() { time.Sleep(8 * time.Second) })
 		}
 		first.submitReadOnce("")
 		if got, err := first.client.DescribeCoordinator(first.ctx); err != nil || !got.GetIsLeader() || got.GetTerm() != 1 || !healthy {

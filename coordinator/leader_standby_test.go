@@ -94,7 +94,7 @@ func TestStandby_TakesOverFromKilledLeader(t *testing.T) {
 		f := first.attach("w1", 1)
 		second := newTestCoordinator(t, net, durableConfig(s, secondAddress))
 		defer second.close()
-		advanceTime(10 * time.Second)
+		time.Sleep(10 * time.Second)
 		_, err := second.client.List(second.ctx, 0)
 		if e := second.wantError("a call to the standby", err, api.NotLeader); e.Leader != firstAddress {
 			t.Errorf("got the leader %q, want %q", e.Leader, firstAddress)
@@ -209,7 +209,7 @@ func TestShutdown_LeaderFlushesLog(t *testing.T) {
 				written := !s.isBlocked.Swap(false)
 				second := newTestCoordinator(t, net, durableConfig(s, secondAddress))
 				defer second.close()
-				advanceTime(time.Minute)
+				time.Sleep(time.Minute)
 				got, err := second.client.Get(second.ctx, job.GetId())
 				must.OK(second, err)
 				if done := got.GetStats().GetBatchesDone(); (done == 1) != written {
@@ -248,7 +248,7 @@ func TestFailover_ReplacesLeaderWithFailedStore(t *testing.T) {
 			_, err := first.client.Get(first.ctx, job.GetId())
 			waiting <- err
 		}()
-		advanceTime(7 * time.Second)
+		time.Sleep(7 * time.Second)
 		if f.catchUp(); len(f.received.Acks) > 0 {
 			t.Errorf("the leader acknowledged an outcome without its store: %v", &f.received)
 		}
@@ -264,7 +264,7 @@ func TestFailover_ReplacesLeaderWithFailedStore(t *testing.T) {
 
 		second := newTestCoordinator(t, net, durableConfig(s, secondAddress))
 		defer second.close()
-		advanceTime(2 * time.Second)
+		time.Sleep(2 * time.Second)
 		j, err := second.client.Get(second.ctx, job.GetId())
 		must.OK(second, err)
 		if j.GetState() != pb.JobState_JOB_STATE_RUNNING {
@@ -272,7 +272,7 @@ func TestFailover_ReplacesLeaderWithFailedStore(t *testing.T) {
 		}
 		own.isBlocked.Store(false)
 		first.wantError("the worker", f.awaitSessionEnd(), api.Unavailable)
-		advanceTime(time.Second)
+		time.Sleep(time.Second)
 		_, err = first.client.Get(first.ctx, job.GetId())
 		if e := first.wantError("a call to the old leader", err, api.NotLeader); e.Leader != secondAddress {
 			t.Errorf("got the leader %q, want %q", e.Leader, secondAddress)
@@ -289,13 +289,13 @@ func TestStandby_TakesOverOnceStoreRecovers(t *testing.T) {
 		defer second.close()
 		s.isBlocked.Store(true)
 		first.kill()
-		advanceTime(10 * time.Second)
+		time.Sleep(10 * time.Second)
 		_, err := second.client.List(second.ctx, 0)
 		if e := second.wantError("a call", err, api.Unavailable); !strings.Contains(e.Message, "store") {
 			t.Errorf("got %q, want it to name the store", e.Message)
 		}
 		s.isBlocked.Store(false)
-		advanceTime(time.Minute)
+		time.Sleep(time.Minute)
 		_, err = second.client.List(second.ctx, 0)
 		must.OK(second, err)
 	})
@@ -313,7 +313,7 @@ func TestStoreOutage_IsReportedAtStartup(t *testing.T) {
 			t.Errorf("got %q after %v, want it to name the store within 10s", e.Message, time.Since(began))
 		}
 		own.isBlocked.Store(false)
-		advanceTime(time.Minute)
+		time.Sleep(time.Minute)
 		_, err = w.client.List(w.ctx, 0)
 		must.OK(w, err)
 	})

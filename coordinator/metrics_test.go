@@ -34,9 +34,9 @@ func TestMetrics_DistinguishHandoverFromCrash(t *testing.T) {
 			second := newTestCoordinator(t, net, durableConfig(s, secondAddress))
 			defer second.close()
 			second.c.ObserveMember(coordinatorMember(firstAddress, 0, gossip.Alive))
-			advanceTime(time.Minute)
+			time.Sleep(time.Minute)
 			first.kill()
-			advanceTime(time.Minute) // the takeover can precede the news from gossip
+			time.Sleep(time.Minute) // the takeover can precede the news from gossip
 			for _, step := range []struct {
 				incarnation          uint64
 				state                gossip.State

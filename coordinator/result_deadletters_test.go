@@ -191,7 +191,7 @@ func TestDeadLetters_SurviveFailover(t *testing.T) {
 
 		second := newTestCoordinator(t, net, durableConfig(s, secondAddress))
 		defer second.close()
-		advanceTime(10 * time.Second)
+		time.Sleep(10 * time.Second)
 		client := net.dialBoth(t)
 		defer client.Close()
 		const want = "1:one 2:xxxxx "

@@ -104,8 +104,8 @@ func TestReadResult_SlowReaderGetsDataOrClearError(t *testing.T) {
 		meanwhile func(cluster)
 		want      string // text expected in the error; empty if there must be no error
 	}{
-		"the keep time ends":     {func(cluster) { advanceTime(30 * time.Minute) }, ""},
-		"a failover":             {func(c cluster) { advanceTime(30 * time.Minute); c.first.kill(); advanceTime(10 * time.Minute) }, ""},
+		"the keep time ends":     {func(cluster) { time.Sleep(30 * time.Minute) }, ""},
+		"a failover":             {func(c cluster) { time.Sleep(30 * time.Minute); c.first.kill(); time.Sleep(10 * time.Minute) }, ""},
 		"a retry and a failover": {func(c cluster) { retry(c); c.first.kill() }, "while you were reading"},
 		"a removal":              {func(c cluster) { must.OK(c.first, c.first.client.Remove(c.first.ctx, c.id)) }, "it was removed"},
 	} {
@@ -125,7 +125,7 @@ func TestReadResult_SlowReaderGetsDataOrClearError(t *testing.T) {
 					if (err == nil) != (test.want == "") || err != nil && !strings.Contains(err.Error(), test.want) {
 						t.Errorf("got the error %v, want %q", err, test.want)
 					}
-					advanceTime(16 * time.Minute)
+					time.Sleep(16 * time.Minute)
 					if left := c.second.listJobObjects(); len(left) > 0 {
 						t.Errorf("long after the read, the store has %v", left)
 					}
@@ -180,7 +180,7 @@ func TestReadOnceResult_IsKeptDuringSecondRead(t *testing.T) {
 		must.OK(w, err)
 		f.runLargeBatches()
 		w.readResult(job.GetId())
-		must.OK(w, slowReads["result"](w.ctx, client, job.GetId(), func() { advanceTime(2 * resumeGracePeriod) }))
+		must.OK(w, slowReads["result"](w.ctx, client, job.GetId(), func() { time.Sleep(2 * resumeGracePeriod) }))
 	})
 }
 
@@ -205,7 +205,7 @@ func TestJobRestart_WaitingReaderStillDelaysExpiry(t *testing.T) {
 		job, err := w.client.Submit(w.ctx, newSpec(withSQLOnly), "", api.KeepFor(2*time.Second))
 		must.OK(w, err)
 		read := make(chan error, 1)
-		go func() { read <- slowReads["result"](w.ctx, client, job.GetId(), func() { advanceTime(time.Hour) }) }()
+		go func() { read <- slowReads["result"](w.ctx, client, job.GetId(), func() { time.Sleep(time.Hour) }) }()
 		synctest.Wait()
 		f.reportPlan(planWithColumnType("BIGINT"))
 		f.requestWidening(f.nextGrants(2)[1], zipToTextWidening)

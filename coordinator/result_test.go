@@ -185,7 +185,7 @@ func TestReadResult_ReturnsEmptyResult(t *testing.T) {
 			if got := w.readResult(job.GetId()); got != "" {
 				t.Errorf("got the result %q, want it empty", got)
 			}
-			advanceTime(time.Second)
+			time.Sleep(time.Second)
 		}
 	})
 }
@@ -243,7 +243,7 @@ func TestReadOnceResult_StreamsWhileJobRuns(t *testing.T) {
 		if got := w.readResult(job.GetId()); got != "a\nb" {
 			t.Errorf("an immediate second read: got %q, want ab", got)
 		}
-		advanceTime(2 * resumeGracePeriod)
+		time.Sleep(2 * resumeGracePeriod)
 		w.wantError("a late second read", (<-w.readResultAsync(job.GetId())).err, api.Conflict)
 	})
 }

@@ -297,7 +297,7 @@ func TestChunkedRequest_RenewsLeasesWhileArriving(t *testing.T) {
 		encoded, err := proto.Marshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
 		must.OK(w, err)
 		for piece := range slices.Chunk(encoded, 1000) {
-			advanceTime(time.Second)
+			time.Sleep(time.Second)
 			f.send(&workpb.SessionRequest{Chunk: piece, IsLastChunk: len(piece) < 1000})
 		}
 		if a := f.nextAck(); a.GetRefusalReason() != "" || len(f.received.Revokes) > 0 {
@@ -314,7 +314,7 @@ func TestStoreProbe_CreatedLateReachesAttachedWorkers(t *testing.T) {
 			t.Errorf("the probe %s is named before it exists", probe)
 		}
 		failing.Set(storetest.Odds{})
-		advanceTime(time.Second)
+		time.Sleep(time.Second)
 		early.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}})
 		early.receiveUntil(func() bool { return early.received.AckedHeartbeat == 1 })
 		probe := early.received.GetStoreProbe()

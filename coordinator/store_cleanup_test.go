@@ -54,14 +54,14 @@ func TestDeletion_FailuresBlockNoOthersAndAreAbandoned(t *testing.T) {
 			}
 			must.OK(w, w.client.Remove(w.ctx, id))
 		}
-		advanceTime(time.Second)
+		time.Sleep(time.Second)
 		slices.Sort(locked)
 		if got := w.listJobObjects(); !slices.Equal(got, locked) {
 			t.Errorf("the store has %d objects, want only the %d locked ones", len(got), len(locked))
 		}
-		advanceTime(abandonStoreOpAfter + maxStoreBackoff)
+		time.Sleep(abandonStoreOpAfter + maxStoreBackoff)
 		refusals := s.refusals.Load()
-		advanceTime(time.Hour)
+		time.Sleep(time.Hour)
 		if more := s.refusals.Load() - refusals; more > 0 || w.c.routing.Load().leader.housekeeper.deletionsDone(model.JobID(1)) != nil {
 			t.Errorf("the deletions continue: %d more attempts", more)
 		}

@@ -40,9 +40,9 @@ func makeBackup(t *testing.T, change func(*pb.JobSpec), p *workpb.Plan) store.St
 // that an idle worker receives no lease. It returns the job's ID and the worker.
 func (w *testCoordinator) wantPaused() (string, *fakeWorker) {
 	w.Helper()
-	advanceTime(2 * time.Minute)
+	time.Sleep(2 * time.Minute)
 	f := w.attachWithCredit()
-	advanceTime(time.Second)
+	time.Sleep(time.Second)
 	f.catchUp()
 	jobs, err := w.client.List(w.ctx, 0)
 	must.OK(w, err)

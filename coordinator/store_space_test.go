@@ -69,7 +69,7 @@ func TestFullStore_RefusesOnlyNewSubmissions(t *testing.T) {
 			must.OK(w, err)
 			must.OK(w, w.client.Remove(w.ctx, job.GetId()))
 		}
-		advanceTime(10 * time.Second)
+		time.Sleep(10 * time.Second)
 		_, err = w.client.Submit(w.ctx, large, "")
 		must.OK(w, err)
 	})
@@ -83,7 +83,7 @@ func TestFullStore_CallsDoNotExhaustLogReserve(t *testing.T) {
 		for range 2 * diskReserve / diskBlock {
 			_, err := w.client.List(w.ctx, 0)
 			must.OK(w, err)
-			advanceTime(time.Millisecond)
+			time.Sleep(time.Millisecond)
 		}
 	})
 }

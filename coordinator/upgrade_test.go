@@ -20,7 +20,7 @@ func TestUpgrade_RequestIDWithoutHashCountsAsResend(t *testing.T) {
 	const folder, removedJob = "../internal/tests/e2e/testdata/v0.1.0/snapshot/store/", "5fdto-2"
 	writtenAt := time.Date(2027, time.January, 2, 20, 40, 0, 0, time.UTC)
 	synctest.Test(t, func(t *testing.T) {
-		advanceTime(time.Until(writtenAt))
+		time.Sleep(time.Until(writtenAt))
 		s := store.NewMemory()
 		for _, file := range must.Get(os.ReadDir(folder + "log")) {
 			name := "log/" + file.Name()
@@ -28,7 +28,7 @@ func TestUpgrade_RequestIDWithoutHashCountsAsResend(t *testing.T) {
 		}
 		w := newTestCoordinator(t, &fakeNetwork{}, durableConfig(s, firstAddress))
 		defer w.close()
-		advanceTime(time.Minute) // long enough to replace the leader that wrote the fixture
+		time.Sleep(time.Minute) // long enough to replace the leader that wrote the fixture
 
 		for _, record := range []string{"a", "not the original record"} {
 			request := &pb.SubmitJobRequest{}

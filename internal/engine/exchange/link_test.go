@@ -13,9 +13,6 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// pass lets the fake clock of a synctest bubble advance.
-func pass(d time.Duration) { time.Sleep(d) }
-
 // linkedStore is a store behind a simulated slow link. The link transfers one piece each second, in the order of
 // the offsets.
 type linkedStore struct {
@@ -25,13 +22,13 @@ type linkedStore struct {
 
 func (s linkedStore) Read(ctx context.Context, _ string, offset, length int64) (io.ReadCloser, error) {
 	defer linkwait.On(ctx, linkwait.Store)()
-	pass(time.Until(s.began.Add(time.Duration(offset/pieceBytes+1) * time.Second)))
+	time.Sleep(time.Until(s.began.Add(time.Duration(offset/pieceBytes+1) * time.Second)))
 	return io.NopCloser(bytes.NewReader(make([]byte, length))), nil
 }
 
 func (linkedStore) Create(ctx context.Context, _ string, content io.Reader) error {
 	defer linkwait.On(ctx, linkwait.Store)()
-	for piece := make([]byte, pieceBytes); ; pass(time.Second) {
+	for piece := make([]byte, pieceBytes); ; time.Sleep(time.Second) {
 		if _, err := io.ReadFull(content, piece); err != nil {
 			return nil
 		}
@@ -60,7 +57,7 @@ func TestATransferBesideTheWorkIsNoWait(t *testing.T) {
 					if n, err := transfer(make([]byte, pieceBytes)); n != pieceBytes {
 						t.Fatal(n, err)
 					}
-					pass(work)
+					time.Sleep(work)
 				}
 				end()
 				if got, _ := meter.Waited(); got < want[0]*time.Second || got > want[1]*time.Second {

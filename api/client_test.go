@@ -220,6 +220,9 @@ func TestResult_ImplementsReadAndWriteTo(t *testing.T) {
 		if got, err := read(r); err != nil || got != "a1a2b1c1" {
 			t.Errorf("%s: got %q, %v; want a1a2b1c1", name, got, err)
 		}
+		if again, err := read(r); err != nil || again != "" {
+			t.Errorf("%s: got %q, %v after the end of the result; want nothing", name, again, err)
+		}
 		r.Close()
 	}
 }

@@ -153,6 +153,7 @@ func (r *Result) WriteTo(w io.Writer) (int64, error) {
 	for {
 		n, err := w.Write(r.unreadData)
 		written += int64(n)
+		r.unreadData = r.unreadData[n:]
 		if err != nil {
 			return written, err
 		}

@@ -1,8 +1,8 @@
 // Package api is Millrace's Go client and job-file parser, and defines the error codes. It doesn't run jobs itself,
 // but calls a coordinator through the gRPC services in api/millracev1.
 //
-// This package is part of the public API, with api/millracev1, worker and cmd/cli. A program that
-// submits jobs needs only this package and the messages in api/millracev1:
+// This package is part of the public API. A program that submits jobs needs only this package and the messages in
+// api/millracev1:
 //
 //	client, err := api.Dial("localhost:7400")
 //	spec.Sink = &pb.Sink{Format: pb.Format_FORMAT_CSV} // without this, a query's result is Arrow

@@ -65,7 +65,7 @@ func (r *outageReporter) recordFailure(s *failureStreak, cause error) {
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if isNewOutage := time.Since(r.lastFailureAt) > minGapBetweenOutages; isNewOutage {
+	if time.Since(r.lastFailureAt) > minGapBetweenOutages { // a new outage
 		r.onOutage(clientError(cause))
 	}
 	r.lastFailureAt = time.Now()

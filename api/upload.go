@@ -165,8 +165,8 @@ func (u *fileUpload) sendWithRetries(ctx context.Context) error {
 		}
 
 		u.reportBytesSent(-reportedBytes)
-		const hasReceivedData = false // the coordinator responds only at the end of an upload
-		if !u.client.canReopenStream(err, hasReceivedData, &retry) {
+		// The coordinator responds only at the end of an upload.
+		if !u.client.canReopenStream(err, false /* hasReceivedData */, &retry) {
 			return err
 		}
 		if !retry.wait(ctx) {

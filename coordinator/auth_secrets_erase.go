@@ -85,7 +85,8 @@ func maskSecretsInLogs(ctx context.Context, jobStore store.Store, id model.JobID
 			continue // a page that can't be decoded can't be masked either
 		}
 
-		// Objects are immutable, so replace the page.
+		// Objects are immutable, so replace the page. Create it even if Delete fails, because the deletion may have
+		// taken effect.
 		masked := output.Single(model.MustMarshal(mask.Message(secrets, page)))
 		deleteErr := jobStore.Delete(ctx, object.Name)
 		createErr := jobStore.Create(ctx, object.Name, bytes.NewReader(masked))

@@ -269,7 +269,6 @@ func (c Config) validateQuotas() error {
 	return errors.Join(errs...)
 }
 
-// ledgerConfig returns the ledger's settings.
 func (c Config) ledgerConfig() ledger.Config {
 	l := ledger.DefaultConfig()
 	l.Fleet.LeaseDuration = c.LeaseDuration
@@ -303,7 +302,6 @@ func checkSettingRange[T int | int64 | time.Duration](name string, v, low, high 
 	return nil
 }
 
-// formatSetting formats the value of a setting.
 func formatSetting[T int | int64 | time.Duration](v T) string {
 	if d, ok := any(v).(time.Duration); ok {
 		return jobspec.FormatDuration(d)

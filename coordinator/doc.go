@@ -26,5 +26,6 @@
 //	admission/         callers' roles and limits, and the audit log
 //	ledger/            scheduling and failures
 //	log/, dispatch/    durable facts, and which coordinator leads; which orders wait for the log
+//	election/          when a standby takes over
 //	wire/, rawproto/   converting messages for the ledger; handling messages that are still encoded
 package coordinator

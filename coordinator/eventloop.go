@@ -56,8 +56,8 @@ func newEventLoop(c *Coordinator) *eventLoop {
 	}
 }
 
-// openLogOrLead opens the log, and returns the channel that signals log events. Without a log, this coordinator becomes
-// the leader at once.
+// openLogOrLead opens the log, and returns the channel that signals its notifications. Without a log, this coordinator
+// becomes the leader at once.
 func (loop *eventLoop) openLogOrLead() (logReady <-chan struct{}, err error) {
 	config := &loop.c.config
 	if !config.Durable {
@@ -151,10 +151,11 @@ func (loop *eventLoop) close() {
 	}
 }
 
-// processLogEvents handles new events from the log, applies the election rule, and starts a snapshot when one is due.
+// processLogEvents handles the log's new notifications, applies the election rule, and starts a snapshot when
+// one is due.
 func (loop *eventLoop) processLogEvents() error {
-	for _, event := range loop.log.Advance() {
-		if err := loop.handleLogEvent(event); err != nil {
+	for _, n := range loop.log.Advance() {
+		if err := loop.handleLogEvent(n); err != nil {
 			return fmt.Errorf("follow the log: %w", err)
 		}
 		if loop.leader == nil {

@@ -19,10 +19,10 @@ import (
 //  3. It returns the result once all facts recorded so far are durable.
 //
 // The wait in step 3 ensures that a client never sees a state that a crash could undo. It applies to reads as well,
-// because only a log write proves that this coordinator still leads. Reads that accept stale data skip it.
+// because only a log write proves that this coordinator still leads. Reads that accept stale data (see withAllowStale)
+// skip it.
 
-// callLoop calls f in the event loop, and returns f's result once all facts so far are durable. It returns an error if
-// the store fails. If ctx allows stale data (see withAllowStale), callLoop doesn't wait for the facts.
+// callLoop runs f in the event loop, as described above. It returns an error if the store fails.
 func callLoop[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
 	return enqueueAndAwait(ctx, l, l.enqueueForClient, f)
 }

@@ -15,7 +15,7 @@ import (
 //  - enqueueUncancellable gives up only when the term ends.
 //  - enqueueInAnyTerm gives up only when the coordinator stops.
 
-// inboxCapacity is how many calls may wait for the event loop. When the inbox is full, clients and workers wait
+// inboxCapacity is how many items may wait for the event loop. When the inbox is full, clients and workers wait
 // for room, and are admitted in the order in which they arrived.
 const inboxCapacity = 4_096
 
@@ -29,11 +29,12 @@ type inboxItem struct {
 	// nil, the item runs in any term.
 	leader *leader
 	run    func()
-	// caller is the caller whose share of queuedCallBudget this item uses. It may be empty.
+	// caller is the caller whose share of queuedCallBudget this item uses. It is empty unless the item comes
+	// from enqueueForClient.
 	caller string
 }
 
-// enqueue queues f to run in the event loop during this term. It blocks while the inbox is full.
+// enqueue queues f to run in the event loop during this term.
 func (l *leader) enqueue(ctx context.Context, f func()) error {
 	return l.sendToInbox(ctx, inboxItem{leader: l, run: f})
 }
@@ -70,8 +71,7 @@ func (l *leader) sendToInbox(ctx context.Context, item inboxItem) error {
 	}
 }
 
-// enqueueInAnyTerm queues f to run in the event loop, whether or not this coordinator leads. It blocks while the inbox
-// is full.
+// enqueueInAnyTerm queues f to run in the event loop, whether or not this coordinator leads.
 func (c *Coordinator) enqueueInAnyTerm(f func()) {
 	select {
 	case c.inbox <- inboxItem{run: f}:
@@ -79,10 +79,10 @@ func (c *Coordinator) enqueueInAnyTerm(f func()) {
 	}
 }
 
-// maxCallsPerRound is how many queued calls the event loop serves before it sends the resulting messages.
-const maxCallsPerRound = 64
+// maxItemsPerRound is how many queued items the event loop serves before it sends the resulting messages.
+const maxItemsPerRound = 64
 
-// serveInbox runs an inbox item, followed by those that are already queued, up to maxCallsPerRound in total. The facts
+// serveInbox runs an inbox item, followed by those that are already queued, up to maxItemsPerRound in total. The facts
 // of all these items can then share one log write.
 func (loop *eventLoop) serveInbox(item inboxItem) {
 	if loop.leader != nil {
@@ -90,8 +90,7 @@ func (loop *eventLoop) serveInbox(item inboxItem) {
 	}
 
 	for served := 1; ; served++ {
-		isStale := item.leader != nil && item.leader != loop.leader
-		if !isStale {
+		if item.leader == nil || item.leader == loop.leader {
 			item.run()
 		}
 		if item.caller != "" {
@@ -99,7 +98,7 @@ func (loop *eventLoop) serveInbox(item inboxItem) {
 		}
 		loop.resetWatchdog()
 
-		if served == maxCallsPerRound {
+		if served == maxItemsPerRound {
 			return
 		}
 		select {

@@ -31,8 +31,7 @@ func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) 
 
 	// A stale answer is acceptable: reports are not in the log, and the pool's next report gets a corrected
 	// answer.
-	const allowStale = true
-	return callLoop(withAllowStale(ctx, allowStale), l, func() (*pb.ReportPoolResponse, error) {
+	return callLoop(withAllowStale(ctx, true), l, func() (*pb.ReportPoolResponse, error) {
 		response := l.applyEvent(ledger.PoolReported{Pool: sanitizePoolReport(r.Pool), IsShuttingDown: r.Ends})
 		if response.Code == ledger.ResponseLimitReached {
 			return nil, rpc.Errorf(api.Full, "the cluster has %d pools, which is the limit; end one of them", ledger.MaxPools)
@@ -63,7 +62,6 @@ func sanitizePoolReport(p *pb.Pool) *pb.Pool {
 	return sanitized
 }
 
-// checkPoolReport validates a pool's report.
 func checkPoolReport(r *pb.ReportPoolRequest) error {
 	p := r.GetPool()
 	name := p.GetName()

@@ -25,7 +25,6 @@ const (
 	maxSuggestedNames = 8
 )
 
-// checkSelector validates a selector.
 func checkSelector(selector *pb.WorkerSelector) error {
 	switch {
 	case len(selector.GetNames()) == 0 && len(selector.GetLabels()) == 0:

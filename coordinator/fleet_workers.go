@@ -123,7 +123,6 @@ func (l *leader) handleWorkerChanged(id model.WorkerID) {
 // formatEnum returns the short name of an enum value.
 func formatEnum(value protoreflect.Enum) string { return cmp.Or(jobspec.ShortName(value), "unknown") }
 
-// buildWorkerView returns the view of a worker for clients.
 func (l *leader) buildWorkerView(v placement.WorkerView) *pb.Worker {
 	worker := wire.WorkerToProto(v, l.ledger.State().ClockSkew)
 	if info := l.workerInfos[v.Worker.ID]; info != nil {

@@ -140,7 +140,6 @@ func (s sourceFiles) placeToRange(ctx context.Context, place *pb.Place) (*pb.Ran
 	return nil, s.fileNotInPlanError()
 }
 
-// fileNotInPlanError returns the error for a file that is not in the plan.
 func (s sourceFiles) fileNotInPlanError() error {
 	if kept := model.FragmentCount(s.plan); kept < s.fragmentCount {
 		return rpc.Errorf(api.Conflict, "of the %d files of job %s, which has ended, only the first %d are still known: submit it again with the file alone", s.fragmentCount, s.jobName, kept)

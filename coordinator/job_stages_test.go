@@ -98,7 +98,7 @@ func TestGetBatch_FindsBatchOfLaterScanStage(t *testing.T) {
 func TestGrant_SendsSharedInputsOnce(t *testing.T) {
 	for _, c := range []struct {
 		mode workpb.ReadMode
-		want string // for each grant, its same_inputs flag and its number of inputs
+		want string // for each grant, its reuses_inputs flag and its number of inputs
 	}{
 		{workpb.ReadMode_READ_MODE_HASH, "false 2, true 0, "},
 		{workpb.ReadMode_READ_MODE_FORWARD, "false 1, false 1, "},

@@ -110,7 +110,6 @@ func (l *leader) acknowledgeHeartbeat(o ledger.AcknowledgeHeartbeat) {
 	}
 }
 
-// sendDrainOrder orders a worker to drain.
 func (l *leader) sendDrainOrder(o ledger.DrainWorker) {
 	if out := l.pendingMessageFor(o.Worker, o.Session); out != nil {
 		out.Drain = true

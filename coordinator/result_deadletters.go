@@ -48,7 +48,6 @@ type deadLetterPart struct {
 	firstPosition model.Position // the position of its first dead letter
 }
 
-// streamDeadLetters streams a job's dead letters.
 func (l *leader) streamDeadLetters(
 	ctx context.Context,
 	id model.JobID,

@@ -31,7 +31,6 @@ var ipcContinuationMarker = []byte{0xff, 0xff, 0xff, 0xff}
 // ipcEndOfStream ends an IPC stream. It is a message whose header has the length 0.
 var ipcEndOfStream = append(ipcContinuationMarker[:4:4], 0, 0, 0, 0)
 
-// errNotArrowMessage means that a frame is not an Arrow message.
 var errNotArrowMessage = errors.New("the output is damaged: a frame is not a record batch")
 
 // frameToIPCMessage converts a stored frame into the head and body of a message in an Arrow IPC stream.

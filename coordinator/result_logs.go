@@ -126,7 +126,7 @@ func (l *leader) readLogPage(ctx context.Context, name string) (*pb.LogPage, err
 //
 // Workers buffer their logs, and programs may print while they exit, so the log is incomplete when the job ends. Each
 // worker that is notified of the end closes the job's steps, writes its last page if it has one, and then confirms
-// with SessionRequest.flushed_logs. This state is not durable, which means that a new leader waits for no worker.
+// with SessionRequest.log_flushed_jobs. This state is not durable, which means that a new leader waits for no worker.
 type jobLogFlush struct {
 	pendingWorkers map[model.WorkerID]bool
 	done           chan struct{} // closed when pendingWorkers becomes empty

@@ -47,7 +47,6 @@ type resultWriter interface {
 	writeFrame(frame []byte) error
 }
 
-// resultInfo describes a result.
 type resultInfo struct {
 	*pb.ResultHeader
 	version             uint64 // the job's RequiredFacts
@@ -63,7 +62,7 @@ type resultStream struct {
 	writer resultWriter
 
 	allowsPartial bool // the client accepts an incomplete result
-	isStaleRead   bool // this is a stale read, so it doesn't consume a read-once result
+	isStaleRead   bool // such a read doesn't consume a read-once result
 	// resultVersion is the job's RequiredFacts at the time when the client got its first header. It is nil until then.
 	resultVersion *uint64
 	// isPositionSet is true once nextPosition and outputsToSkip refer to the result as it is now stored. Only the event

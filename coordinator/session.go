@@ -62,7 +62,6 @@ type session struct {
 	sentStoreProbe string // the name of the store probe that was last sent to the worker
 }
 
-// sessionStream is the stream of a session.
 type sessionStream interface {
 	Recv() (*workpb.SessionRequest, error)
 	Send(*workpb.SessionResponse) error

@@ -31,7 +31,7 @@ func (l *leader) attachSession(s *session, e ledger.WorkerAttached) {
 	l.applyEvent(e)
 	l.attachingSession = nil
 
-	if accepted := l.sessions[s.worker] == s; accepted {
+	if l.sessions[s.worker] == s { // the ledger has accepted the session
 		l.logger.Info("worker attached", "worker", string(s.worker), "session", uint64(s.id),
 			"slots", e.Slots, "leases", len(e.Leases), "version", s.attachInfo.version, "peer", s.attachInfo.remoteAddress)
 		l.recordHostName(s)

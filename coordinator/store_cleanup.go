@@ -177,7 +177,7 @@ func (h *housekeeper) repeatJobDeletions(id model.JobID) {
 	s := h.l.ledger.State()
 	j := s.Job(id)
 	if j == nil {
-		if wasForgotten := id <= s.LastJobID; wasForgotten {
+		if id <= s.LastJobID { // the job was forgotten
 			h.handleCleanupOrder(ledger.AnnounceJobForgotten{Job: id})
 		}
 		return

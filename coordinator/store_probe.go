@@ -17,7 +17,6 @@ import (
 // a store probe, which is an object with a random name, and a worker uses the store directly only if it finds that
 // object.
 
-// storeProbePrefix is the prefix of store probes.
 const storeProbePrefix = "probe/"
 
 const (

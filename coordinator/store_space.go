@@ -12,7 +12,6 @@ import (
 var errStoreFull = rpc.Errorf(api.Full, "there is no room for this job in the coordinator's store (--store): "+
 	"remove jobs (millrace cancel, then millrace rm), or free space on its disk")
 
-// isDiskFullError reports whether an error comes from a full disk.
 func isDiskFullError(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }

@@ -154,7 +154,6 @@ func CallerName(ctx context.Context) string {
 	return address
 }
 
-// remoteAddress returns the remote address of a call.
 func remoteAddress(ctx context.Context) string {
 	if p, ok := peer.FromContext(ctx); ok && p.Addr != nil {
 		return p.Addr.String()

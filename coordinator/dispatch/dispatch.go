@@ -15,7 +15,8 @@ import (
 )
 
 // The ledger emits two kinds of order. An ordinary order is executed at once, except that a grant is held back if it
-// depends on facts that are not yet durable. A deferred order, such as an acknowledgement, always waits for the log:
+// depends on facts that are not yet durable, or if the store is stalled. A deferred order, such as an acknowledgement,
+// always waits for the log:
 //
 //  1. HandleEvent and WhenDurable collect deferred orders.
 //  2. FlushDeferredOrders assigns them to the log entry that will contain the latest facts.

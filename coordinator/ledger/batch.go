@@ -218,12 +218,10 @@ func (l *Ledger) endBatchDelay(batch *batch) {
 	l.requeueJob(batch.stage.job)
 }
 
-// inputRange returns the batch's range.
 func (b *batch) inputRange() model.Range {
 	return model.Range{Job: b.stage.job.ID, Stage: b.stage.index, From: b.from, To: b.to}
 }
 
-// coversStage reports whether the batch covers its whole stage.
 func (b *batch) coversStage() bool {
 	durable := b.stage.durable
 	return b.kind == model.KindProcess && b.to-b.from == durable.PositionCount && !durable.InputStillGrowing

@@ -61,7 +61,8 @@ func (l *Ledger) failJobAfterOtherBatches(lostBatch *batch) {
 func formatLostBatchReason(batch *batch) string {
 	times := placement.FormatCount(int(batch.consecutiveLosses), "time", "times")
 	// If the worker itself reported the loss, then only the output was lost.
-	if isReported := batch.lastErr.fence != (model.Fence{}); isReported {
+	isReported := batch.lastErr.fence != (model.Fence{})
+	if isReported {
 		return fmt.Sprintf("a batch's output was lost %s in a row", times)
 	}
 	return fmt.Sprintf("a batch was lost with its worker %s in a row (the last was %s, which died or stopped responding); "+

@@ -61,7 +61,6 @@ func (l *Ledger) buildFailedBatch(batch *batch) verdict.FailedBatch {
 	return failed
 }
 
-// applyVerdict applies a verdict to its batch.
 func (l *Ledger) applyVerdict(batch *batch, v verdict.Verdict) {
 	if v.IsFinalItemFailure {
 		batch.recordFatalBadRecord()

@@ -68,7 +68,8 @@ func (l *Ledger) defaultJobExpiry(job *state.Job) model.Time {
 }
 
 // jobExpiryWithMinRetention returns the expiry of an ended job whose retention is raised to minRetention. The expiry is
-// postponed again and again while the job has a reader, is kept for its bookmark, or is a failed stream.
+// postponed indefinitely while the job is kept for its bookmark or is a failed stream. Readers postpone it by at most
+// MaxRetentionExtension.
 func (l *Ledger) jobExpiryWithMinRetention(job *state.Job, minRetention time.Duration) model.Time {
 	retention := l.cfg.JobRetention
 	if own := job.Settings.Retention.AsDuration(); own > 0 {

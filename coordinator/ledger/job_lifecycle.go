@@ -149,7 +149,7 @@ func (l *Ledger) restoreFailedBatches(stage *stage) {
 		if span.Value.ExtraAttemptState > 0 {
 			batch.recordFailedCall()
 			batch.usedExtraAttempt = true
-			// An older snapshot can have ExtraCallLeft even with --retries 0.
+			// An older snapshot can have ExtraAttemptGranted even with --retries 0.
 			batch.rerunForbidden = batch.isAtMostOnce() || span.Value.ExtraAttemptState == state.NoAttemptLeft
 		}
 		if host := span.Value.HostToAvoid; host != "" {

@@ -43,7 +43,6 @@ func (s *stage) leasesAgainstConcurrency() int {
 	return s.job.leaseCount
 }
 
-// isAtConcurrencyLimit reports whether the stage is at its concurrency limit.
 func (s *stage) isAtConcurrencyLimit() bool {
 	limit := s.concurrencyLimit()
 	return limit > 0 && s.leasesAgainstConcurrency() >= limit

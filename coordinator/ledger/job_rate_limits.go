@@ -160,7 +160,6 @@ func (s *stage) isThrottled() bool {
 	return s.leasesWithSlots() > s.throttle.extraLeases
 }
 
-// hasWaitingCall reports whether a call waits for a permit.
 func (r *rateLimiter) hasWaitingCall() bool { return len(r.pendingRequests) > 0 }
 
 // permitUnusedAt returns when a permit counts as unused, unless another call asks for it first. At a high rate, permits

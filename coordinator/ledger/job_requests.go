@@ -8,7 +8,8 @@ import (
 
 // This file handles the requests with which users control jobs and workers. Each handler first checks the request
 // against the state, and returns a ResponseCode if it must be refused. Otherwise it logs a fact, and then updates the
-// leader's scheduling state to match. The response is sent only when that fact is durable.
+// leader's scheduling state to match. The response is sent only when that fact is durable. A drain is the
+// exception: it has no response, and is not logged.
 
 // handleJobSubmitted adds a job and starts it. A submission that repeats an earlier key returns the earlier job.
 func (l *Ledger) handleJobSubmitted(e JobSubmitted) *Response {

@@ -16,7 +16,6 @@ import (
 // A spill is asynchronous: the ledger emits SpillOutputs, and logs the new object when OutputSpilled arrives. The
 // second half of this file deletes outputs that a client has consumed or dropped.
 
-// spillGroupIfFull spills the inline group at a position, if it is full.
 func (l *Ledger) spillGroupIfFull(stage *stage, at model.Position) {
 	done := &stage.durable.DoneRanges
 	if i := done.FirstEndingAfter(at); i < len(done.List) {

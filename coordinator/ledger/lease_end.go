@@ -16,7 +16,6 @@ import (
 //
 // A duplicate lease is one whose range has been given to speculative attempts as well; see lease_speculation.go.
 
-// leaseEndCause is why a lease ends.
 type leaseEndCause uint8
 
 const (

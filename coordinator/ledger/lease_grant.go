@@ -214,7 +214,7 @@ func (l *Ledger) offerToStage(stage *stage, worker *workers.Worker) (*batch, off
 	}
 
 	// While the circuit breaker is open, only trial batches may run.
-	if isBreakerOpen := stage.breaker.nextTrialAt > 0; isBreakerOpen {
+	if !stage.breaker.isClosed() {
 		if trial := l.pickBreakerTrialBatch(stage, worker); trial != nil {
 			return trial, offerAccepted
 		}

@@ -63,7 +63,7 @@ func (l *Ledger) issueLease(batch *batch, worker *workers.Worker, slots int) {
 	job := stage.job
 
 	// While the circuit breaker is open, this lease is its trial. Set a timer in case the trial makes no progress.
-	if stage.breaker.nextTrialAt > 0 {
+	if !stage.breaker.isClosed() {
 		stage.breaker.trialStartedAt = l.now
 		stage.breaker.trialRootBatch = batch.rootBatchNumber()
 		l.setJobTimer(job, l.now.Add(l.cfg.NoProgressTimeout), l.recheckJob)

@@ -52,11 +52,11 @@ func (ls *lease) estimatedLinkWait(at model.Time) time.Duration {
 	return min(linkWait, ls.runningTime(at))
 }
 
-// ageExcludingLinkWait returns the time since a lease's grant, minus the time that it may have spent waiting for a
-// link.
+// ageExcludingLinkWait returns a lease's age, minus the time that it may have spent waiting for a link. The age
+// normally counts from the grant.
 func (ls *lease) ageExcludingLinkWait(at model.Time) time.Duration {
-	// Count from the lease's start and not from its grant, because a slow link may have delayed the previous lease
-	// in the same slot.
+	// If links are slow, count from the lease's start instead, because a link may have delayed the previous lease in
+	// the same slot.
 	if ls.batch.stage.job.hasSignificantLinkWait {
 		return ls.runningTime(at) - ls.estimatedLinkWait(at)
 	}

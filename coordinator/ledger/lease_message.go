@@ -50,7 +50,8 @@ func (l *Ledger) buildLeaseMessage(lease *lease) *workpb.Lease {
 	}
 
 	// The planner needs the size of the fleet to decide how to distribute a query.
-	if runsPlanner := stage.plan == nil || stage.plan.Replans; runsPlanner {
+	runsPlanner := stage.plan == nil || stage.plan.Replans
+	if runsPlanner {
 		quota := cmp.Or(stage.job.user.slotQuota, math.MaxInt)
 		msg.FleetSlots = uint32(min(l.availableParallelism(stage), quota))
 	}

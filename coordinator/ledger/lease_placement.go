@@ -42,7 +42,6 @@ func (l *Ledger) checkStageAndQuota(stage *stage) placement.Reason {
 	return placement.Reason{}
 }
 
-// isAtQuota reports whether the user is at the slot quota.
 func (u *user) isAtQuota() bool { return u.slotQuota > 0 && u.leasedSlots >= u.slotQuota }
 
 // checkStageLeasable is like checkStageAndQuota, but ignores the user's quota, so that jobs stay queued while their

@@ -27,7 +27,7 @@ func (e *speedEstimate) recordMeasurement(worker *workers.Worker, positions mode
 	measured := float64(positions) / max(computeTime.Seconds(), minSeconds)
 	linkSeconds := linkWait.Seconds() / float64(max(positions, 1))
 
-	if isFirst := e.byWorker == nil; isFirst {
+	if e.byWorker == nil { // the first measurement
 		e.byWorker = map[model.WorkerID]float64{}
 		e.linkSecondsPerPosition = linkSeconds
 	}

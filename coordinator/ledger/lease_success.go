@@ -21,7 +21,7 @@ import (
 //  2. logRangeDoneAndAdvance cancels all other attempts at the range, and logs the RangeDone fact.
 //  3. advanceJob acts on the new state, for example by opening the next stages or releasing the ended job.
 //
-// The lease is nil if the outcome arrives after its lease has ended, or if this leader never knew the lease.
+// The lease may be nil; see lease_outcome.go.
 
 // handleSuccessfulOutcome records a successful attempt. A bisection finishes no range; it splits its batch instead.
 func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, outcome *workpb.Outcome) {
@@ -164,7 +164,7 @@ func (l *Ledger) logRangeDoneAndAdvance(stage *stage, worker *workers.Worker, ou
 	if stage.role == roleStream {
 		stage.requiredFacts = l.state.FactCount
 		stage.withheldUpTo = 0
-		if isFirstCheckpoint := done.From == 0; isFirstCheckpoint {
+		if done.From == 0 { // the first checkpoint
 			l.cancelReplacedStreams(job)
 			l.dropContinuedStreams(job)
 		}

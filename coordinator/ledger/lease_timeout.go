@@ -23,7 +23,8 @@ func (l *Ledger) attemptTimeout(batch *batch) time.Duration {
 	}
 
 	limit := stage.limits.GetTimeout().AsDuration()
-	if appliesPerCall := stage.callPlan().GetTimed() || stage.job.Settings.IsStream; appliesPerCall {
+	appliesPerCall := stage.callPlan().GetTimed() || stage.job.Settings.IsStream // the worker then enforces it
+	if appliesPerCall {
 		limit = 0
 	}
 
@@ -49,7 +50,7 @@ func (l *Ledger) attemptTimeout(batch *batch) time.Duration {
 const processExitAllowance = 2 * protocol.ExitWithin
 
 // endTimedOutLeases ends the leases that have exceeded their time limit, and that the worker has failed to stop. The
-// ledger knows only roughly when an attempt began, so it allows twice the time limit plus one lease time, in
+// ledger knows only roughly when an attempt began, so it allows twice the time limit plus one lease duration, in
 // addition to processExitAllowance.
 func (l *Ledger) endTimedOutLeases(worker *workers.Worker) {
 	if l.hasJustResumed() {

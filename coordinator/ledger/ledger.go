@@ -15,8 +15,7 @@ import (
 
 // This file contains the state machine's entry points. New builds a ledger from the durable state when a term begins,
 // and Step then consumes one event at a time. The code that a step calls performs no I/O. Instead it adds to the step's
-// Decision through logFact, emit and emitWhenDurable, and the shell, which is the code around the ledger, carries that
-// out.
+// Decision through logFact, emit and emitWhenDurable, and the shell carries that out.
 
 // Ledger is a leader's state: the durable State and the volatile scheduling state.
 type Ledger struct {

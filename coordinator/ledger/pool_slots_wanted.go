@@ -77,9 +77,9 @@ type leaseDemand struct {
 	runningLeases []*lease
 }
 
-// leaseDemands returns how many leases each of a job's open stages wants. The total is limited by maxLeases, and older
-// stages are served first. A stage wants no leases if it waits behind short batches, because it will soon get
-// their slots.
+// leaseDemands returns how many leases each of a job's open stages wants. The total is limited by maxLeases, except
+// that long-running batches always count, and older stages are served first. A stage wants no leases if it waits behind
+// short batches, because it will soon get their slots.
 func (l *Ledger) leaseDemands(job *job, maxLeases int, at model.Time) (demands []leaseDemand) {
 	earlierLongBatches := 0
 	assigned := 0
@@ -118,7 +118,7 @@ func (l *Ledger) stageLeasesWanted(stage *stage, activity stageActivity, maxLeas
 	case stage.role == roleStream:
 		return min(1+l.executorsWanted(stage), maxLeases)
 	// The stage is planning, or is trying whether it can continue, and one lease is enough for either.
-	case stage.plan == nil, stage.breaker.nextTrialAt > 0, l.checkDiskFullPause(stage).Kind != placement.OK:
+	case stage.plan == nil, !stage.breaker.isClosed(), l.checkDiskFullPause(stage).Kind != placement.OK:
 		return max(activity.longRunningBatches, 1)
 	}
 

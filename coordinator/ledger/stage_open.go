@@ -8,8 +8,9 @@ import (
 )
 
 // A stage is open from when its inputs are ready until it is complete, and only then does it have scheduling state in
-// memory. A job may have several open stages. The oldest is served first, and the others receive the slots that it
-// can't use, so that a worker seldom has to return to a stage after it has unloaded that stage's tables.
+// memory. A job may have several open stages. Outside a pipeline, the oldest is served first, and the others receive
+// the slots that it can't use, so that a worker seldom has to return to a stage after it has unloaded that stage's
+// tables.
 
 // oldestStage returns the job's oldest open stage. For a stream or a commit, which always run alone, this is the only
 // open stage.

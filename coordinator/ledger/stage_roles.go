@@ -54,7 +54,6 @@ func roleForStage(job *state.Job, index int) stageRole {
 	return roleBatches
 }
 
-// batchKind returns the kind of the stage's new batches.
 func (s *stage) batchKind() model.LeaseKind { return roleTraits[s.role].batchKind }
 
 // isUnbounded reports whether the stage's leases may never end, because they wait for a stream's input.
@@ -71,7 +70,6 @@ func (s *stage) grantsLeaseKind(kind model.LeaseKind) bool {
 	return kind == s.batchKind() || s.runsSteps() && model.IsBadRecordSearch(kind)
 }
 
-// isDriver reports whether the lease is a stream's driver.
 func (ls *lease) isDriver() bool { return ls.batch.stage.role == roleStream && !ls.isExecutor() }
 
 // isExecutor reports whether the lease is one of a stream's executors.

@@ -93,7 +93,7 @@ func (l *Ledger) wasGrantedAfterMigration(lease *lease, m *outputMigration) bool
 }
 
 // requestMigrations sends a job's unanswered migration requests. It gives up on shuffle servers that are dead, or have
-// been silent for one lease time. It reschedules itself until the wait is over, because an order is lost when its
+// been silent for one lease duration. It reschedules itself until the wait is over, because an order is lost when its
 // session breaks.
 func (l *Ledger) requestMigrations(job *job) {
 	for _, m := range job.migrations {

@@ -29,7 +29,6 @@ type timerHeap struct {
 	jobsEndedSinceSweep int // the number of jobs that have ended since the last sweep
 }
 
-// nextFireTime returns the time of the earliest timer.
 func (h *timerHeap) nextFireTime() model.Time {
 	if len(h.items) == 0 {
 		return model.Never

@@ -40,7 +40,7 @@ func (l *Ledger) bottleneckWait(stage *stage) bottleneck.WaitReason {
 		return bottleneck.NotWaiting
 	case l.checkDiskFullPause(stage).Kind != placement.OK:
 		return bottleneck.WaitForDiskSpace
-	case stage.breaker.nextTrialAt > 0:
+	case !stage.breaker.isClosed():
 		return bottleneck.WaitForBackoff
 	case !stage.hasUnleasedWork() && len(stage.batches.List) > stage.leasedBatchCount():
 		return bottleneck.WaitForBackoff

@@ -25,7 +25,6 @@ const (
 	wantedSlotsSampleInterval = time.Second
 )
 
-// endedJobHistory is the history of an ended job.
 type endedJobHistory struct {
 	id      model.JobID
 	history *history.History

@@ -122,7 +122,6 @@ func (j *job) streamLag(at model.Time) model.Duration {
 	return lag
 }
 
-// addFactToCounters adds a fact to the totals.
 func (l *Ledger) addFactToCounters(f state.Fact) {
 	counters := &l.counters
 	switch f := f.(type) {

@@ -51,3 +51,18 @@ func (l *Ledger) buildWorkerView(worker *workers.Worker, at model.Time) placemen
 	}
 	return view
 }
+
+// SlotUsage counts the attached workers, their slots, and the slots that run a batch.
+type SlotUsage struct{ Workers, Slots, BusySlots int }
+
+// SlotUsage returns the current use of the workers. It leaves out a worker that only plans.
+func (l *Ledger) SlotUsage() (u SlotUsage) {
+	for _, worker := range l.fleet.All() {
+		if worker.IsAttached && string(worker.ID) != l.cfg.PlanningWorkerName {
+			u.Workers++
+			u.Slots += worker.Slots
+			u.BusySlots += min(worker.LeasedSlots, worker.Slots)
+		}
+	}
+	return u
+}

@@ -69,7 +69,6 @@ func (l *Ledger) checkFreeSlotsAndGPUs(stage *stage, worker *workers.Worker) pla
 	return placement.Reason{}
 }
 
-// slotsForNextLease returns the slots for a stage's next lease on a worker.
 func (s *stage) slotsForNextLease(worker *workers.Worker) int {
 	free := worker.FreeSlots()
 	if u := s.job.user; u.slotQuota > 0 {

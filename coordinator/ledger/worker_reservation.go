@@ -117,7 +117,7 @@ func (l *Ledger) isReservationNeeded(r *workerReservation) bool {
 		return false
 	}
 
-	if isPlaceholder := batch.phase == batchUndecided; isPlaceholder {
+	if batch.phase == batchUndecided { // it has not been cut yet
 		batch = l.peekNextBatch(batch.stage)
 	} else if batch.phase != batchReady || !l.inLeasableRange(batch) {
 		return false

@@ -111,7 +111,8 @@ func (s *Server) liveCoordinatorAddresses() identity.CoordinatorAddresses {
 		if !isLiveCoordinator || len(m.GRPCAddresses) == 0 {
 			continue
 		}
-		if leadsOtherStore := m.Term > 0 && m.LogName != s.announcedLogName.Load(); leadsOtherStore {
+		leadsOtherStore := m.Term > 0 && m.LogName != s.announcedLogName.Load()
+		if leadsOtherStore {
 			continue
 		}
 		if !slices.Contains(all.Servers, m.GRPCAddresses[0]) && len(all.Servers) < maxCoordinatorAddresses {

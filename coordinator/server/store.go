@@ -59,7 +59,6 @@ func (s *Server) openStore() (err error) {
 	return nil
 }
 
-// createDefaultStoreDir creates the default folder for the store.
 func (s *Server) createDefaultStoreDir() error {
 	_, port, err := net.SplitHostPort(s.config.ListenAddr)
 	// With port 0, the real port differs at each start, so a folder can't be named after it. Use a temporary folder.

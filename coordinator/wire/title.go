@@ -25,7 +25,7 @@ const (
 	maxTitleSourceBytes = 1_000
 )
 
-// JobTitle returns a job's name, or else a summary of its stages.
+// JobTitle returns a job's name, or else a summary of its stages. Only a job without a name has a DefaultTitle.
 func JobTitle(j *state.Job) string {
 	if j.Settings.DefaultTitle != "" {
 		return j.Settings.DefaultTitle

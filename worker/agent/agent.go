@@ -89,7 +89,6 @@ type Agent struct {
 	verifiedContextsByJob sync.Map
 }
 
-// activeAttempt is an attempt in progress.
 type activeAttempt struct {
 	lease            *workpb.Lease
 	job              *workpb.JobContext

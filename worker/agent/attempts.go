@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// An attempt is one execution of a lease's batch. This file executes the session machine's orders to start and kill
-// leases, and reports each attempt's outcome back to the machine. Package attempt does the actual work.
+// This file executes the session machine's orders to start and kill leases, and reports each attempt's outcome back to
+// the machine. Package attempt does the actual work.
 
 // startAttempt passes a lease to a free slot. A slot sharer needs no slot, and runs in its own goroutine.
 func (a *Agent) startAttempt(lease session.Lease) {
@@ -98,7 +98,6 @@ func (a *Agent) runAttempt(active *activeAttempt) {
 	})
 }
 
-// withLeaseTimeout applies a lease's timeout to a context.
 func withLeaseTimeout(ctx context.Context, lease *workpb.Lease) (context.Context, context.CancelFunc) {
 	if limit := lease.GetTimeout().AsDuration(); limit > 0 {
 		return awake.WithTimeout(ctx, limit, attempt.ErrTimeout)

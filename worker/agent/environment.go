@@ -54,7 +54,6 @@ func (e EnvironmentMode) defaultVariables(job *workpb.JobContext) map[string]str
 	return env
 }
 
-// userCodeStep is a step that runs the user's code.
 type userCodeStep struct {
 	processor.Step
 	isOnCluster bool

@@ -47,7 +47,7 @@ func TestLink_SendsLargeRequestInChunks(t *testing.T) {
 	var joined []byte
 	for i, m := range to.sent {
 		if joined = append(joined, m.GetChunk()...); len(m.GetChunk()) > maxRequestChunkBytes || m.GetIsLastChunk() != (i == 2) {
-			t.Errorf("piece %d has %d bytes, and last_piece is %t", i, len(m.GetChunk()), m.GetIsLastChunk())
+			t.Errorf("chunk %d has %d bytes, and is_last_chunk is %t", i, len(m.GetChunk()), m.GetIsLastChunk())
 		}
 	}
 	got := &workpb.SessionRequest{}

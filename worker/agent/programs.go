@@ -150,8 +150,7 @@ func (a *Agent) resolveAllowedPython(job *workpb.JobContext, function *workpb.Py
 	if name != "" || pythonInterpreterPattern.MatchString(filepath.Base(command.Program(checked))) {
 		checked.Options.Env = nil
 	}
-	const hasWorkDirUploads = false
-	return function, allowed.Check(checked, hasWorkDirUploads, a.sandbox)
+	return function, allowed.Check(checked, false /* hasWorkDirUploads */, a.sandbox)
 }
 
 // pythonInterpreterPattern matches the file names of Python interpreters, such as python3.13t.

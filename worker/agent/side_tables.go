@@ -138,7 +138,6 @@ func (s *sideTableStep) copyTableToFolder(ctx context.Context, a *processor.Atte
 	return path, os.CopyFS(folder, archive)
 }
 
-// readTableIntoMemory reads a function's table into memory.
 func (s *sideTableStep) readTableIntoMemory(ctx context.Context, a *processor.Attempt, t *workpb.Table) (in processor.Input, err error) {
 	var content []byte
 	if t.GetOfStages() {

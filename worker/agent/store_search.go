@@ -148,7 +148,6 @@ func checkFolderHasProbe(address, probe string) error {
 // maxProbeBytes limits the size of a probe, in bytes.
 const maxProbeBytes = 1 << 10
 
-// checkStoreHasProbe checks that a store has the coordinator's probe.
 func checkStoreHasProbe(ctx context.Context, s store.Store, probe string) error {
 	object, err := s.Read(ctx, probe, 0, maxProbeBytes)
 	if err != nil {

@@ -86,7 +86,6 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 	})
 }
 
-// openStreamSource returns a stream's source.
 func (a *Agent) openStreamSource(ctx context.Context, spec *pb.Source, acceptsInputs bool) (sources.Source, error) {
 	if spec.GetStdin() {
 		if a.config.Console == nil || a.config.Console.Stdin == nil {
@@ -115,7 +114,6 @@ func (a *Agent) jobSink(job *workpb.JobContext) sink.Sink {
 	return env.SinkOf(job)
 }
 
-// streamSink returns a stream's sink.
 func (a *Agent) streamSink(job *workpb.JobContext) (sink.Sink, error) {
 	if jobSink := a.jobSink(job); jobSink != nil {
 		return jobSink, nil
@@ -135,8 +133,7 @@ const firstRecordWarningDelay = 2 * time.Second
 // sampleStreamStart finds a stream's start positions, and writes a sample of its first records to a file.
 func (a *Agent) sampleStreamStart(ctx context.Context, spec *pb.JobSpec) (*planner.Beginning, error) {
 	start := &planner.Beginning{}
-	const acceptsInputs = false
-	input, err := a.openStreamSource(ctx, spec.GetSource(), acceptsInputs)
+	input, err := a.openStreamSource(ctx, spec.GetSource(), false /* acceptsInputs */)
 	if err != nil {
 		return nil, err
 	}

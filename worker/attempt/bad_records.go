@@ -94,8 +94,8 @@ func (r *Runner) runDeadLetterLease(
 	}
 	err = finder.Each(ctx, lease.GetSplits(), maxDeadLetterRecordBytes, func(record source.Record) error {
 		progress.addInputRead(1, record.Size)
-		const failImmediately = false // collect several records before reporting that there are too many
-		if err := progress.countBadRecord(buildDeadLetterSample(record, lease, job), lease, failImmediately); err != nil {
+		// Collect several records before reporting that there are too many.
+		if err := progress.countBadRecord(buildDeadLetterSample(record, lease, job), lease, false /* failImmediately */); err != nil {
 			return err
 		}
 		return deadLetters.add(&pb.DeadLetter{

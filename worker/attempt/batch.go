@@ -84,7 +84,7 @@ func (b *batchRun) initStepAttempt(files *uploads.Files, reads []processor.Read)
 	if origin := r.DataRoots.Origin(); origin != nil {
 		b.stepAttempt.ModuleRoot = func() (string, error) { return origin.Path("/"), nil }
 	}
-	if isStream := cut.GetSerial(); isStream {
+	if cut.GetSerial() { // a stream
 		b.stepAttempt.Stream = progress.setStreamStatus
 		b.stepAttempt.LogNote = func(n *pb.Note) { b.appendToJobLog([]byte(n.GetText() + "\n")) }
 	}

@@ -70,7 +70,8 @@ func (c *callBatchRun) runCallSteps(
 	c.outcome.NotableCalls = calls.Items()
 	c.outcome.CallRetries = report.Retries
 	c.outcome.RecoveredRecords = report.Recovered
-	if leaseIsRetry := c.lease.GetIsLastCall() || rules.FirstRetry > 0; leaseIsRetry {
+	leaseIsRetry := c.lease.GetIsLastCall() || rules.FirstRetry > 0
+	if leaseIsRetry {
 		c.outcome.CallRetries++
 	}
 	if err != nil {
@@ -90,7 +91,8 @@ func (c *callBatchRun) runCallSteps(
 	}
 
 	c.repeatedRecordCount = report.Repeated
-	if usedUpRetries := report.Failure != nil && report.Postponed == nil && rules.Retries > 0; usedUpRetries {
+	usedUpRetries := report.Failure != nil && report.Postponed == nil && rules.Retries > 0
+	if usedUpRetries {
 		// Leave out the failed record. It is counted as repeated later, when it is dead-lettered.
 		c.repeatedRecordCount = max(c.repeatedRecordCount-1, 0)
 	}

@@ -16,7 +16,6 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-// maxDeadLetterRecordBytes limits the record in a dead letter, in bytes.
 const maxDeadLetterRecordBytes = 1 << 20
 
 // deadLetterWriter writes an attempt's dead letters, which are the records that it has skipped, each with its failure.

@@ -125,7 +125,7 @@ func (b *batchRun) attachOutput(ctx context.Context, out outputWriter) outputWri
 		b.stepAttempt.Output = sink.Preview(ctx, b.runner.DataRoots, b.job, b.lease.GetSplits(), out)
 	}
 
-	if isStream := stage.GetCut().GetSerial(); isStream {
+	if stage.GetCut().GetSerial() { // a stream
 		early := &earlyFinishWriter{outputWriter: out, deleteOutput: func(o *workpb.Output) { exchange.Drop(ctx, b.runner.Store, o) }}
 		b.stepAttempt.FinishOutput = early.finishEarly
 		return early
@@ -226,7 +226,6 @@ func (b *batchRun) setOutputCounters(out outputWriter, hasHeader bool) {
 	}
 }
 
-// folderOutput is an output that goes to a folder.
 type folderOutput interface {
 	Files() int
 	Misnamed() *pb.Note
@@ -248,7 +247,6 @@ func (r *Runner) createOutputWriter(ctx context.Context, name string, lease *wor
 	return staging.Begin(ctx, r.WorkerName, path.Base(name), lease.GetSplits())
 }
 
-// firstStepInput returns the input of a lease's first step.
 func firstStepInput(sourceReader *source.Reader, lease *workpb.Lease, job *workpb.JobContext, reads []processor.Read) processor.Input {
 	in := sourceReader.Input(lease.GetSplits())
 	if len(lease.GetSplits()) > 0 {

@@ -136,7 +136,8 @@ func (r *Runner) CleanUpJob(job uint64, contexts ...*workpb.JobContext) error {
 	for _, c := range contextByRetry {
 		discardErr := r.connectorEnv().Discard(context.Background(), c)
 		// A job that never got past planning has usually failed with this same error, so don't report it again.
-		if wasPlanned := len(contexts) > 1 || c.GetStage() != nil; wasPlanned {
+		wasPlanned := len(contexts) > 1 || c.GetStage() != nil
+		if wasPlanned {
 			err = errors.Join(err, discardErr)
 		}
 	}

@@ -66,7 +66,7 @@ func (r *Runner) acquireStage(lease *workpb.Lease, job *workpb.JobContext) (*cac
 		return nil, err
 	}
 
-	if planIsGraph := len(job.GetStage().GetReads()) > 0; planIsGraph {
+	if len(job.GetStage().GetReads()) > 0 { // the plan is a graph
 		r.stageCache.endMatching(func(key stageKey, s *cachedStage) bool {
 			return key.job == job.GetJob() && s.stageNumber != stageNumber && s.canCloseEarly()
 		})

@@ -48,7 +48,7 @@ func (c Config) enrollWithToken() (Config, *os.File, error) {
 		c.Join = c.TokenAddresses.Gossip
 	}
 
-	if belongsToPool := c.Labels[protocol.PoolLabel] != ""; belongsToPool {
+	if c.Labels[protocol.PoolLabel] != "" {
 		c.Keys, err = token.CredentialFiles()
 		if err != nil {
 			return c, nil, fmt.Errorf("--token: %w", err)

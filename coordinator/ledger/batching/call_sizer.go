@@ -218,8 +218,8 @@ func (c *CallSizer) batchEndForSize(l *Layout, from, end, want model.Position, c
 	last := min(l.fragmentStarts[f+1], end)
 	switch {
 	case last-from <= want, l.isUnsplittable[f] && !c.Settings.GetMayStop():
-		const keepRowGroups = false // calls cost far more than decompressing a row group again
-		return l.adaptiveBatchEnd(from, end, want, cfg.MaxFiles, keepRowGroups)
+		// Calls cost far more than decompressing a row group again.
+		return l.adaptiveBatchEnd(from, end, want, cfg.MaxFiles, false /* keepRowGroups */)
 	case l.isUnsplittable[f] && req.MaxPositions == 0 && c.shouldKeepFileWhole(last-from, cfg, req):
 		return last
 	// Cut at the exact position. If the cut moved to the end of a row group, one call would get too few rows.

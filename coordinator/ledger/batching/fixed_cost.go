@@ -209,7 +209,7 @@ func (req SizeRequest) regularOrTrialEnd(from model.Position, size float64, endF
 		return end
 	}
 
-	if canShrink := endFor(1) < end; canShrink {
+	if endFor(1) < end { // the batch can shrink
 		// A stage's first batches differ in size anyway.
 		if req.Cost.measuredBatches == 1 {
 			return end

@@ -106,7 +106,6 @@ func (h *History) buildItemTable(running []RunningAttempt, now model.Time) *pb.I
 	return table
 }
 
-// itemsThatFailedJob returns the items that caused the job to fail.
 func (h *History) itemsThatFailedJob() (items []item) {
 	failure := h.job.Failure
 	r := model.RangeFromProto(failure.GetRange())

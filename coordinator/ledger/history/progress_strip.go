@@ -17,7 +17,6 @@ import (
 // cells, and each scanning stage occupies one section of it. The strip is not stored: buildProgressStrip draws it on
 // request, from the job's durable state and its running attempts.
 
-// maxStripCells limits the cells of a strip.
 const maxStripCells = 400
 
 // cellRoundingTolerance is the tolerance for floating-point errors, as a fraction of a cell.

@@ -29,7 +29,6 @@ func (stage *Stage) insertDoneRange(from, to model.Position, out *workpb.Output)
 	stage.tryCoalesceWithNext(i - 1)
 }
 
-// addOutputToTotals adds a new output to the stage's totals.
 func (stage *Stage) addOutputToTotals(out *workpb.Output) {
 	stage.OutputBytes += out.GetBytes()
 	stage.HasLocalOutputs = stage.HasLocalOutputs || out.GetShuffleServer() != nil

@@ -78,7 +78,6 @@ type SubmissionKey struct {
 	JobSucceeded bool
 }
 
-// submissionKeyID identifies a key.
 type submissionKeyID struct{ user, name string }
 
 // CurrentTerm returns the latest term that has begun, or 0 if no term has begun.

@@ -60,7 +60,7 @@ func (m *Machine) Append(facts ...[]byte) {
 	d := m.ensureDraft(totalBytes)
 	for _, f := range facts {
 		if len(f) > MaxFactBytes {
-			panic("consensus: a fact is longer than MaxFact")
+			panic("consensus: a fact is longer than MaxFactBytes")
 		}
 		if !d.hasCapacityFor(maxEncodedBytes(f)) {
 			d = m.ensureDraft(maxEncodedBytes(f))

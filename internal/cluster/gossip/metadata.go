@@ -57,7 +57,6 @@ func encodeMetadata(m Member) ([]byte, error) {
 	return b, nil
 }
 
-// decodeMetadata decodes metadata into m.
 func decodeMetadata(b []byte, m *Member) error {
 	if len(b) == 0 || b[0] != metadataFormatVersion {
 		return errInvalidMetadata

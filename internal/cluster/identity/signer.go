@@ -162,7 +162,8 @@ func parseSigningRequest(der []byte) (*x509.CertificateRequest, error) {
 // only for a worker's token; otherwise the old name is kept.
 func newRenewalTemplate(old *x509.Certificate, workerName string, validity time.Duration) (*x509.Certificate, error) {
 	name := old.Subject.CommonName
-	if isWorkerToken := slices.Equal(mtls.RolesIn(old, mtls.PromisePrefix), []Role{Worker}); isWorkerToken {
+	isWorkerToken := slices.Equal(mtls.RolesIn(old, mtls.PromisePrefix), []Role{Worker})
+	if isWorkerToken {
 		name = workerName
 	}
 	if err := checkCommonName(name); err != nil {

@@ -210,7 +210,6 @@ func (t *Token) checkExpiry(now time.Time) error {
 	return nil
 }
 
-// caCertsPEM returns the token's CAs in PEM.
 func (t *Token) caCertsPEM() (text []byte) {
 	for _, ca := range t.caCerts {
 		text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.Raw})...)

@@ -67,7 +67,6 @@ type Writer struct {
 	inFlightWrites sync.WaitGroup
 }
 
-// jobLog is the log of one job.
 type jobLog struct {
 	jobID             uint64
 	latestLease       *workpb.LeaseProof // the job's latest lease, which authorizes the writes
@@ -104,7 +103,7 @@ func (w *Writer) AppendForwarded(job uint64, e *pb.LogEntry) {
 func (w *Writer) appendEntry(lease *workpb.LeaseProof, e *pb.LogEntry, text []byte) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if isClosed := w.logsByJobID == nil; isClosed {
+	if w.logsByJobID == nil { // the writer is closed
 		return
 	}
 
@@ -263,7 +262,7 @@ func (w *Writer) recordLostPage(l *jobLog, first *pb.LogEntry, hasText bool, err
 		first.Text = lostOutputNotice
 	}
 
-	if isJobRunning := w.logsByJobID[l.jobID] == l; isJobRunning {
+	if w.logsByJobID[l.jobID] == l { // the job is still running
 		w.scheduleFlush(l)
 	} else if hasText {
 		w.startFlush(l)

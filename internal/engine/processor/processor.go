@@ -364,7 +364,7 @@ type Attempt struct {
 	// MaySkipInvocations means that the job may skip a record on which a program has failed. It applies to such records
 	// instead of MaySkip.
 	MaySkipInvocations bool
-	// TriesElsewhere means that another host tries the batch if it fails. See Lease.tries_elsewhere.
+	// TriesElsewhere means that another host tries the batch if it fails. See Lease.retries_on_other_host.
 	TriesElsewhere bool
 	// CheckDisk notes whether the worker's disk is full. A step calls it when a program has failed, before it removes
 	// the program's files, and appends the result to the failure's message. The result names the temporary folder if

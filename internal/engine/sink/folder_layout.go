@@ -67,7 +67,7 @@ type layout struct {
 	namesLate        bool         // the items come from an earlier stage, so the planner can't name them
 	publishes        bool         // see jobspec.PublishesOutputs
 	inputs           string       // the folder that {dir} is relative to
-	incomplete       bool         // the commit removes the success mark, and writes none; see JobContext.incomplete
+	incomplete       bool         // the commit removes the success mark, and writes none; see JobContext.is_incomplete
 	repair           repair
 	draft            *workpb.BookmarkDraft // nil without a bookmark
 	replaceable      []string              // BookmarkDraft.replaceable_files, sorted

@@ -71,7 +71,7 @@ type jobModel struct {
 	expires            model.Time // when the ended job may be deleted
 	removed            bool       // its client has asked to remove it
 	reading            bool       // its client has begun a slow read, and not finished it
-	overlong           bool       // when it ended, its current stage read more than MaxOutputs outputs
+	overlong           bool       // when it ended, its current stage read more than MaxOutputsReadPerStage outputs
 
 	causes []*pb.Note // the notes that say why the job last ended
 

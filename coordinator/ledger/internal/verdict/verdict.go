@@ -145,8 +145,7 @@ func (b FailedBatch) DecideAfterFailure(class model.OutcomeClass) Verdict {
 
 // DecideAfterFailedBisect decides about a failed batch that a worker could not split.
 func (b FailedBatch) DecideAfterFailedBisect() Verdict {
-	const usesAttempt = true
-	return b.decideRetry(usesAttempt)
+	return b.decideRetry(true /* usesAttempt */)
 }
 
 // decideRetry decides how to retry a batch as a whole. usesAttempt specifies whether the failure counts as an attempt.
@@ -169,7 +168,6 @@ func (b FailedBatch) decideRetry(usesAttempt bool) (v Verdict) {
 // decideAfterWorkerLoss decides about a batch that was lost with its worker. That costs no attempt, but the batch may
 // be the cause.
 func (b FailedBatch) decideAfterWorkerLoss() Verdict {
-	const usesAttempt = false
 	hasSeveralCalls := b.CallsPerRecord && !b.IsSingleItem
 
 	switch {
@@ -177,7 +175,7 @@ func (b FailedBatch) decideAfterWorkerLoss() Verdict {
 	case hasSeveralCalls && b.CanBisect && b.IsIsolated:
 		return Verdict{Action: Bisect}
 	case !b.LostTooOften || b.IsMovingFiles:
-		return b.decideRetry(usesAttempt)
+		return b.decideRetry(false /* usesAttempt */)
 	case b.IsSingleItem:
 		return Verdict{Action: FailItem}
 	case b.ProcessesInput && !b.IsStream:

@@ -93,9 +93,9 @@ func listenerAddress(l net.Listener) string {
 // Run serves the metrics and profiles until ctx ends. Call it only once. The reloader holds the process's
 // certificate, and is nil without TLS.
 func (s *Server) Run(ctx context.Context, reloader *identity.Reloader, metrics ...prometheus.Collector) error {
-	const insecure = false // to find out whether the addresses passed their Check only because of --insecure
+	// Find out whether the addresses passed their Check only because of --insecure.
 	hasTLS := reloader != nil
-	if err := s.addresses.Check(hasTLS, insecure); err != nil {
+	if err := s.addresses.Check(hasTLS, false /* insecure */); err != nil {
 		s.log.Warn("metrics or profiles are served without authentication (--insecure)", "metrics", s.MetricsAddr(), "pprof", s.ProfilesAddr())
 	}
 

@@ -17,7 +17,7 @@ func (c *Client) Confirm(ctx context.Context, job *pb.Job, receipt []byte) error
 	}
 	request := &pb.ConfirmResultRequest{Id: job.GetId(), Commit: job.GetBookmark().GetCommit(), Receipt: receipt}
 	_, err := c.jobService.ConfirmResult(ctx, request)
-	return clientError(err)
+	return toClientError(err)
 }
 
 // Bookmarks returns all bookmarks that the caller may see, sorted by ID.
@@ -27,7 +27,7 @@ func (c *Client) Bookmarks(ctx context.Context) ([]*pb.Bookmark, error) {
 	for {
 		page, err := c.jobService.ListBookmarks(ctx, request)
 		if err != nil {
-			return nil, clientError(err)
+			return nil, toClientError(err)
 		}
 		all = append(all, page.Bookmarks...)
 		if page.NextPageToken == "" {
@@ -41,5 +41,5 @@ func (c *Client) Bookmarks(ctx context.Context) ([]*pb.Bookmark, error) {
 // letters. The output of those jobs is not deleted.
 func (c *Client) RemoveBookmark(ctx context.Context, id string) error {
 	_, err := c.jobService.RemoveBookmark(ctx, &pb.RemoveBookmarkRequest{Id: id})
-	return clientError(err)
+	return toClientError(err)
 }

@@ -58,7 +58,7 @@ func (c *Client) AllowStale() *Client {
 // Get returns the current state of a job.
 func (c *Client) Get(ctx context.Context, id string) (*pb.Job, error) {
 	response, err := c.jobService.GetJob(ctx, &pb.GetJobRequest{Id: id, AllowStale: c.allowsStaleReads})
-	return response.GetJob(), clientError(err)
+	return response.GetJob(), toClientError(err)
 }
 
 // List returns up to limit jobs, newest first. A limit of 0 means 100, and the maximum is
@@ -78,38 +78,38 @@ func (c *Client) Page(ctx context.Context, filter *pb.ListJobsRequest) (*pb.List
 	request := &pb.ListJobsRequest{AllowStale: c.allowsStaleReads}
 	proto.Merge(request, filter)
 	response, err := c.jobService.ListJobs(ctx, request)
-	return response, clientError(err)
+	return response, toClientError(err)
 }
 
 // Inspect returns an overview of the cluster, plus the requested jobs and workers. The leader answers from memory,
 // so the answer may be outdated around a failover (see AllowStale).
 func (c *Client) Inspect(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
 	response, err := pb.NewInspectServiceClient(c.conn).Inspect(ctx, request)
-	return response, clientError(err)
+	return response, toClientError(err)
 }
 
 // Cancel cancels a job. The reason is shown to users.
 func (c *Client) Cancel(ctx context.Context, id, reason string) (*pb.Job, error) {
 	response, err := c.jobService.CancelJob(ctx, &pb.CancelJobRequest{Id: id, Reason: reason})
-	return response.GetJob(), clientError(err)
+	return response.GetJob(), toClientError(err)
 }
 
 // Pause stops assigning a job's batches to workers. Batches that are already running finish.
 func (c *Client) Pause(ctx context.Context, id string) (*pb.Job, error) {
 	response, err := c.jobService.PauseJob(ctx, &pb.PauseJobRequest{Id: id})
-	return response.GetJob(), clientError(err)
+	return response.GetJob(), toClientError(err)
 }
 
 // Resume continues a paused job.
 func (c *Client) Resume(ctx context.Context, id string) (*pb.Job, error) {
 	response, err := c.jobService.ResumeJob(ctx, &pb.ResumeJobRequest{Id: id})
-	return response.GetJob(), clientError(err)
+	return response.GetJob(), toClientError(err)
 }
 
 // DropDeadLetters deletes a job's dead letters.
 func (c *Client) DropDeadLetters(ctx context.Context, id string) error {
 	_, err := c.jobService.DropDeadLetters(ctx, &pb.DropDeadLettersRequest{Id: id})
-	return clientError(err)
+	return toClientError(err)
 }
 
 // Retry continues a job that failed, was cancelled or has dead letters. Finished batches don't
@@ -122,7 +122,7 @@ func (c *Client) Retry(ctx context.Context, id string) (*pb.RetryJobResponse, er
 // request.Programs. If the returned job is waiting for uploads, pass request.Programs to Upload.
 func (c *Client) RetryWith(ctx context.Context, request *pb.RetryJobRequest) (*pb.RetryJobResponse, error) {
 	if err := fillUploadHashes(ctx, request.GetPrograms()); err != nil {
-		return nil, clientError(err)
+		return nil, toClientError(err)
 	}
 
 	// The ID lets the coordinator recognize a repeated call. It goes into a copy, as the caller may reuse its request.
@@ -133,18 +133,18 @@ func (c *Client) RetryWith(ctx context.Context, request *pb.RetryJobRequest) (*p
 	}
 
 	response, err := c.jobService.RetryJob(ctx, request)
-	return response, clientError(err)
+	return response, toClientError(err)
 }
 
 // Remove deletes an ended job and its result.
 func (c *Client) Remove(ctx context.Context, id string) error {
 	_, err := c.jobService.RemoveJob(ctx, &pb.RemoveJobRequest{Id: id})
-	return clientError(err)
+	return toClientError(err)
 }
 
-// clientError is like AsError, but its result has the type error. If err is nil, it returns a nil interface, not
+// toClientError is like AsError, but its result has the type error. If err is nil, it returns a nil interface, not
 // an interface that holds a nil *Error.
-func clientError(err error) error {
+func toClientError(err error) error {
 	if err == nil {
 		return nil
 	}

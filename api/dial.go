@@ -129,17 +129,17 @@ func WithLogin() DialOption {
 
 	servers, err := login.ReadServers(dir)
 	if err != nil {
-		return loginErrorOption(err)
+		return dialOptionForLoginError(err)
 	}
 
 	option := WithTLS(TLSFiles(login.TLSFiles(dir)))
 	if option.err != nil {
-		return loginErrorOption(option.err)
+		return dialOptionForLoginError(option.err)
 	}
 	option.defaultAddr = servers
 	return option
 }
 
-func loginErrorOption(cause error) DialOption {
+func dialOptionForLoginError(cause error) DialOption {
 	return DialOption{err: errorf(Invalid, "%v; ask an operator for a token, then run millrace login", cause)}
 }

@@ -48,7 +48,7 @@ func TestTLS_RequiresCoordinatorRoleAndTrustedCA(t *testing.T) {
 	// This server's certificate has the right host name but the wrong role. A client that checked only the host
 	// name would accept it.
 	worker := must.Get(identity.IssueCertificate(keys, "impostor", []identity.Role{identity.Worker}, []string{"127.0.0.1"}, time.Hour))
-	impostor := serve(t, grpc.Creds(must.Get(identity.OpenReloader(worker)).ServerCredentials()))
+	impostor := serve(t, grpc.Creds(must.Get(identity.OpenCertReloader(worker)).ServerCredentials()))
 
 	if user, err := submit(t, addr, api.WithPKI(keys, "client")); err != nil || user != "client" {
 		t.Errorf("got the user %q and the error %v", user, err)

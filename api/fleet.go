@@ -25,14 +25,14 @@ func (c *Client) Fleet(ctx context.Context) (*pb.ListWorkersResponse, error) {
 // given kind.
 func (c *Client) FleetFor(ctx context.Context, kind *pb.WorkerKind) (*pb.ListWorkersResponse, error) {
 	response, err := c.fleetService.ListWorkers(ctx, &pb.ListWorkersRequest{AllowStale: c.allowsStaleReads, Kind: kind})
-	return response, clientError(err)
+	return response, toClientError(err)
 }
 
 // ReportPool publishes a pool's state to the cluster's users, and returns how many workers the pool should have. A
 // report expires after two minutes. The caller must be an operator.
 func (c *Client) ReportPool(ctx context.Context, request *pb.ReportPoolRequest) (*pb.ReportPoolResponse, error) {
 	response, err := c.fleetService.ReportPool(ctx, request)
-	return response, clientError(err)
+	return response, toClientError(err)
 }
 
 // ScalePool changes the minimum and maximum number of a pool's workers. It waits up to 30 s for the pool to adopt the
@@ -41,14 +41,14 @@ func (c *Client) ReportPool(ctx context.Context, request *pb.ReportPoolRequest) 
 func (c *Client) ScalePool(ctx context.Context, request *pb.ScalePoolRequest) (*pb.Pool, error) {
 	response, err := c.fleetService.ScalePool(ctx, request)
 	if err != nil {
-		return nil, clientError(err)
+		return nil, toClientError(err)
 	}
 
 	name, want := response.GetPool().GetName(), response.GetPool().GetRequested()
 	var retry backoff
 	for deadline := time.Now().Add(DefaultRetryTimeout); time.Now().Before(deadline); {
 		if !retry.wait(ctx) {
-			return nil, clientError(context.Cause(ctx))
+			return nil, toClientError(context.Cause(ctx))
 		}
 		pool, err := c.fetchPool(ctx, name)
 		if err != nil {
@@ -64,7 +64,7 @@ func (c *Client) ScalePool(ctx context.Context, request *pb.ScalePoolRequest) (*
 		// The request was lost in a failover, or another operator's request replaced it.
 		again := &pb.ScalePoolRequest{Pool: name, Min: new(want.GetMin()), Max: new(want.GetMax())}
 		if _, err := c.fleetService.ScalePool(ctx, again); err != nil {
-			return nil, clientError(err)
+			return nil, toClientError(err)
 		}
 	}
 
@@ -97,7 +97,7 @@ func (c *Client) Drain(ctx context.Context, selector *pb.WorkerSelector, within 
 		request.Within = durationpb.New(within)
 	}
 	response, err := c.fleetService.DrainWorkers(ctx, request)
-	return response.GetWorkers(), clientError(err)
+	return response.GetWorkers(), toClientError(err)
 }
 
 // DrainCoordinator asks the leader to hand over to a standby and exit. It returns the
@@ -106,54 +106,54 @@ func (c *Client) DrainCoordinator(ctx context.Context) (leader, next string, err
 	// The request names the leader, so that a repeated call doesn't drain its successor.
 	current, err := c.fleetService.DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{Leader: true})
 	if err != nil {
-		return "", "", clientError(err)
+		return "", "", toClientError(err)
 	}
 	request := &pb.DrainCoordinatorRequest{Address: current.GetAddress(), Term: current.GetTerm()}
 	response, err := c.fleetService.DrainCoordinator(ctx, request)
-	return response.GetEnds(), response.GetNext(), clientError(err)
+	return response.GetEnds(), response.GetNext(), toClientError(err)
 }
 
 // DescribeCoordinator returns the state of the coordinator that answers, leader or standby. To ask a specific
 // coordinator, pass only its address to Dial.
 func (c *Client) DescribeCoordinator(ctx context.Context) (*pb.DescribeCoordinatorResponse, error) {
 	response, err := c.fleetService.DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{})
-	return response, clientError(err)
+	return response, toClientError(err)
 }
 
 // Cordon stops granting leases to the selected workers until Uncordon is called, and returns those workers. A
 // worker that attaches later under one of their names is cordoned too.
 func (c *Client) Cordon(ctx context.Context, selector *pb.WorkerSelector) ([]*pb.Worker, error) {
 	response, err := c.fleetService.CordonWorkers(ctx, &pb.CordonWorkersRequest{Workers: selector})
-	return response.GetWorkers(), clientError(err)
+	return response.GetWorkers(), toClientError(err)
 }
 
 // Uncordon undoes Cordon, and returns the selected workers.
 func (c *Client) Uncordon(ctx context.Context, selector *pb.WorkerSelector) ([]*pb.Worker, error) {
 	response, err := c.fleetService.UncordonWorkers(ctx, &pb.UncordonWorkersRequest{Workers: selector})
-	return response.GetWorkers(), clientError(err)
+	return response.GetWorkers(), toClientError(err)
 }
 
 // Ban makes all coordinators reject a person, a worker or a token by name. It returns the
 // number of connections that the leader closed.
 func (c *Client) Ban(ctx context.Context, name string) (closed int, err error) {
 	response, err := c.fleetService.Ban(ctx, &pb.BanRequest{Name: name})
-	return int(response.GetClosed()), clientError(err)
+	return int(response.GetClosed()), toClientError(err)
 }
 
 // Unban lifts a ban. The error has the code NotFound if the name is not banned.
 func (c *Client) Unban(ctx context.Context, name string) error {
 	_, err := c.fleetService.Ban(ctx, &pb.BanRequest{Name: name, Lift: true})
-	return clientError(err)
+	return toClientError(err)
 }
 
 // Bans returns the banned names, sorted.
 func (c *Client) Bans(ctx context.Context) ([]string, error) {
 	response, err := c.fleetService.ListBans(ctx, &pb.ListBansRequest{})
-	return response.GetNames(), clientError(err)
+	return response.GetNames(), toClientError(err)
 }
 
 // CreateToken asks a coordinator to sign a token. The caller must be an operator.
 func (c *Client) CreateToken(ctx context.Context, request *pb.CreateTokenRequest) (string, error) {
 	response, err := pb.NewIdentityServiceClient(c.conn).CreateToken(ctx, request)
-	return response.GetToken(), clientError(err)
+	return response.GetToken(), toClientError(err)
 }

@@ -179,7 +179,7 @@ func TestOutage_ReportedOnceAndCallsResumePromptly(t *testing.T) {
 	})
 }
 
-func TestOutage_ReportsOnlyFrequentDisconnects(t *testing.T) {
+func TestOutage_RareDisconnectsAreNotReported(t *testing.T) {
 	for interval, want := range map[time.Duration]int32{15 * time.Second: 1, time.Minute: 0} {
 		synctest.Test(t, func(t *testing.T) {
 			f := &remoteLeader{handle: breakEvery(interval, 5)}

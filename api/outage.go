@@ -66,7 +66,7 @@ func (r *outageReporter) recordFailure(s *failureStreak, cause error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if time.Since(r.lastFailureAt) > minGapBetweenOutages { // a new outage
-		r.onOutage(clientError(cause))
+		r.onOutage(toClientError(cause))
 	}
 	r.lastFailureAt = time.Now()
 }

@@ -111,10 +111,10 @@ func (r *Result) prepareReconnect(cause error) error {
 	}
 	hasReceivedData := r.header != nil
 	if !r.client.canReopenStream(cause, hasReceivedData, &r.reconnectBackoff) {
-		return clientError(cause)
+		return toClientError(cause)
 	}
 	if !r.reconnectBackoff.wait(r.ctx) {
-		return clientError(cause)
+		return toClientError(cause)
 	}
 
 	r.stream = nil

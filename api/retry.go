@@ -71,7 +71,7 @@ func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (s
 		// An error that persists although the leader can write its log is not an outage, so waiting won't help.
 		isRejection := failure.Code == Unavailable && failure.Answered
 		if timeout == RetryForever && isRejection {
-			if probeErr := l.probeLogWrite(ctx); probeErr == nil {
+			if probeErr := l.checkLeaderCanWriteLog(ctx); probeErr == nil {
 				rejections.recordFailure()
 			}
 		}
@@ -95,8 +95,8 @@ func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (s
 	}
 }
 
-// probeLogWrite checks that the leader can write its log, by making a consistent read, which requires a log entry.
-func (l *leaderConn) probeLogWrite(ctx context.Context) error {
+// checkLeaderCanWriteLog checks that the leader can write its log, by making a consistent read, which requires a log entry.
+func (l *leaderConn) checkLeaderCanWriteLog(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(WithRetryTimeout(ctx, 0), leaderProbeTimeout)
 	defer cancel()
 	_, err := pb.NewJobServiceClient(l).ListJobs(ctx, &pb.ListJobsRequest{PageSize: 1})

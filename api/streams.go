@@ -68,17 +68,17 @@ func consumeStream[M any](
 		}
 		if CodeOf(err) == Full && retry.failedAttempts < maxRetriesWhenFull {
 			if !retry.wait(ctx) {
-				return clientError(err)
+				return toClientError(err)
 			}
 			continue
 		}
 
 		timedOut := !hasReceivedData && time.Since(startedAt) >= retryTimeout(ctx)
 		if timedOut || !c.canReopenStream(err, hasReceivedData, &retry) {
-			return clientError(err)
+			return toClientError(err)
 		}
 		if !retry.wait(ctx) {
-			return clientError(err)
+			return toClientError(err)
 		}
 		c.outageReporter.recordStreamFailure(&failures, err)
 	}
@@ -116,7 +116,7 @@ func (c *Client) Watch(ctx context.Context, id string) iter.Seq2[*pb.Job, error]
 
 		// The stream has ended although the job has not, which is an error.
 		if expectsMore {
-			yield(nil, clientError(cmp.Or(err, io.EOF)))
+			yield(nil, toClientError(cmp.Or(err, io.EOF)))
 		}
 	}
 }

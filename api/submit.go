@@ -81,7 +81,7 @@ func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, optio
 		option(request)
 	}
 	if err := fillUploadHashes(ctx, request.GetUploads()); err != nil {
-		return nil, clientError(err)
+		return nil, toClientError(err)
 	}
 	if request.RequestId == "" {
 		request.RequestId = rand.Text()
@@ -89,10 +89,10 @@ func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, optio
 
 	if proto.Size(request) > maxUnarySubmissionBytes {
 		response, err := c.submitLarge(withTraceMetadata(ctx), request)
-		return response, clientError(err)
+		return response, toClientError(err)
 	}
 	response, err := c.jobService.SubmitJob(withTraceMetadata(ctx), request)
-	return response, clientError(err)
+	return response, toClientError(err)
 }
 
 // maxUnarySubmissionBytes is the size in bytes of the largest request that is sent with SubmitJob. Larger requests are

@@ -122,11 +122,11 @@ func (c *Client) Upload(ctx context.Context, id string, files []*pb.Upload, sent
 		}
 	}
 	if err := group.Wait(); err != nil {
-		return clientError(err)
+		return toClientError(err)
 	}
 
 	_, err := c.jobService.StartJob(WithRetryTimeout(ctx, RetryForever), &pb.StartJobRequest{Id: id})
-	return clientError(err)
+	return toClientError(err)
 }
 
 // fileUpload is the transfer of one file.

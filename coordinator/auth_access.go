@@ -14,19 +14,19 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// Access says what a client may do with other users' jobs. It applies only if the cluster uses certificates.
+// JobAccessPolicy says what a client may do with other users' jobs. It applies only if the cluster uses certificates.
 // Operators may always do everything, and so may clients that share a group with the job's owner.
-type Access string
+type JobAccessPolicy string
 
 // The kinds of access.
 const (
-	AccessOwn  Access = "own"  // list other users' jobs, and see only their user, state and times
-	AccessRead Access = "read" // view other users' jobs, and read their results
-	AccessAll  Access = "all"  // do everything with other users' jobs
+	AccessOwn  JobAccessPolicy = "own"  // list other users' jobs, and see only their user, state and times
+	AccessRead JobAccessPolicy = "read" // view other users' jobs, and read their results
+	AccessAll  JobAccessPolicy = "all"  // do everything with other users' jobs
 )
 
-func (a Access) validate() error {
-	if !slices.Contains([]Access{AccessOwn, AccessRead, AccessAll}, a) {
+func (a JobAccessPolicy) validate() error {
+	if !slices.Contains([]JobAccessPolicy{AccessOwn, AccessRead, AccessAll}, a) {
 		return fmt.Errorf("coordinator: Access (--access) is %q; it must be own, read or all", a)
 	}
 	return nil
@@ -43,17 +43,17 @@ const (
 
 // ownership says who owns a job.
 type ownership struct {
-	user       string
-	groups     []string
-	isReadOnce bool // the job's result can be read only once
+	user              string
+	groups            []string
+	hasReadOnceResult bool // the job's result can be read only once
 }
 
 func ownershipFromSettings(s *facts.JobSettings) ownership {
-	return ownership{user: s.User, groups: s.Groups, isReadOnce: s.ReadOnce}
+	return ownership{user: s.User, groups: s.Groups, hasReadOnceResult: s.ReadOnce}
 }
 
 // allows reports whether the caller may perform an action on a job. Without TLS, every caller may.
-func (a Access) allows(ctx context.Context, owner ownership, action jobAction) bool {
+func (a JobAccessPolicy) allows(ctx context.Context, owner ownership, action jobAction) bool {
 	caller, usesTLS := identity.PeerFromContext(ctx)
 	if !usesTLS || a == AccessAll {
 		return true
@@ -63,7 +63,7 @@ func (a Access) allows(ctx context.Context, owner ownership, action jobAction) b
 	}
 
 	// Reading a read-once result would take it away from its owner, so that counts as a modification.
-	isReadOnly := action == actionView || action == actionReadResult && !owner.isReadOnce
+	isReadOnly := action == actionView || action == actionReadResult && !owner.hasReadOnceResult
 	if a == AccessRead && isReadOnly {
 		return true
 	}
@@ -72,7 +72,7 @@ func (a Access) allows(ctx context.Context, owner ownership, action jobAction) b
 
 // isCallerAllowed reports whether the caller may perform an action on a job in the ledger. See Access.allows.
 func (l *leader) isCallerAllowed(ctx context.Context, j *state.Job, action jobAction) bool {
-	return l.c.config.Access.allows(ctx, ownershipFromSettings(j.Settings), action)
+	return l.c.config.JobAccess.allows(ctx, ownershipFromSettings(j.Settings), action)
 }
 
 // authorizeJob returns an error unless the caller may perform an action on a job.
@@ -80,16 +80,16 @@ func (l *leader) authorizeJob(ctx context.Context, id model.JobID, action jobAct
 	value, known := l.jobOwners.Load(id)
 	if !known {
 		// Go through the event loop, which confirms that this coordinator still leads. A newer leader may know the job.
-		_, err := callLoop(ctx, l, func() (any, error) { return nil, l.jobNotFoundError(id) })
+		_, err := runOnEventLoop(ctx, l, func() (any, error) { return nil, l.jobNotFoundError(id) })
 		return err
 	}
 
 	owner := value.(ownership)
-	if l.c.config.Access.allows(ctx, owner, action) {
+	if l.c.config.JobAccess.allows(ctx, owner, action) {
 		return nil
 	}
 	return rpc.Errorf(api.Forbidden, "job %s belongs to %s: ask them or an operator (the coordinator's --access is %s)",
-		l.jobIDs.format(id), owner.user, l.c.config.Access)
+		l.idCodec.format(id), owner.user, l.c.config.JobAccess)
 }
 
 // identifySubmitter returns the owner of a new job. The user name comes from the client's certificate, or from the

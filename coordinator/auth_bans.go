@@ -32,7 +32,7 @@ func (s *fleetService) Ban(ctx context.Context, r *pb.BanRequest) (*pb.BanRespon
 		return nil, rpc.Errorf(api.Conflict, "banning %s would lock you out: use another operator's certificate", name)
 	}
 
-	return callLoopAsLeader(ctx, s.c, func(l *leader) (*pb.BanResponse, error) {
+	return runOnEventLoopAsLeader(ctx, s.c, func(l *leader) (*pb.BanResponse, error) {
 		banned := l.ledger.State().BannedCredentials
 		switch {
 		case r.GetLift() && !slices.Contains(banned, name):
@@ -44,9 +44,9 @@ func (s *fleetService) Ban(ctx context.Context, r *pb.BanRequest) (*pb.BanRespon
 		l.applyEvent(ledger.NameBanned{Name: name, Banned: !r.GetLift()})
 		bans := l.buildBansMessage()
 		for _, attached := range l.sessions {
-			l.pendingMessageFor(attached.worker, attached.id).Bans = bans
+			l.getOrCreatePendingMessage(attached.worker, attached.id).Bans = bans
 		}
-		closedCount := s.c.config.Bans.Set(l.ledger.State().BannedCredentials) // closes the connections of banned callers
+		closedCount := s.c.config.Bans.SetBannedNames(l.ledger.State().BannedCredentials) // closes the connections of banned callers
 		return &pb.BanResponse{Closed: uint32(closedCount)}, nil
 	})
 }
@@ -58,7 +58,7 @@ func (l *leader) buildBansMessage() *workpb.Bans {
 
 // ListBans returns the banned names.
 func (s *fleetService) ListBans(ctx context.Context, _ *pb.ListBansRequest) (*pb.ListBansResponse, error) {
-	return callLoopAsLeader(ctx, s.c, func(l *leader) (*pb.ListBansResponse, error) {
+	return runOnEventLoopAsLeader(ctx, s.c, func(l *leader) (*pb.ListBansResponse, error) {
 		return &pb.ListBansResponse{Names: slices.Clone(l.ledger.State().BannedCredentials)}, nil
 	})
 }

@@ -21,9 +21,9 @@ import (
 // covers only the objects that the lease's batch needs. The exception is a partner: a worker that keeps the second
 // copy of another worker's output, and therefore has no lease for it.
 
-// authorizeObject authorizes a call to StoreService. A client may read an object if it may see the job or bookmark
+// authorizeStoreAccess authorizes a call to StoreService. A client may read an object if it may see the job or bookmark
 // that owns the object. A worker needs a signed lease that covers the object, unless it is the object's partner.
-func (c *Coordinator) authorizeObject(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
+func (c *Coordinator) authorizeStoreAccess(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
 	peer, usesTLS := identity.PeerFromContext(ctx)
 	if !usesTLS || op == remote.Read && peer.Has(identity.Operator) {
 		return nil
@@ -34,10 +34,10 @@ func (c *Coordinator) authorizeObject(ctx context.Context, op remote.Op, object 
 	}
 
 	switch {
-	case peer.Has(identity.Worker) && isPartnerClaim(lease):
-		return c.authorizePartner(ctx, op, object, lease)
+	case peer.Has(identity.Worker) && isFromShufflePartner(lease):
+		return c.authorizeShufflePartner(ctx, op, object, lease)
 	case peer.Has(identity.Worker) && c.signerForCaller(ctx, lease.GetWorker()).hasValidSignature(lease):
-		return l.authorizeByLease(ctx, lease, op, object)
+		return l.authorizeStoreAccessByLease(ctx, lease, op, object)
 	case op == remote.Read && peer.Has(identity.Client):
 		if id := bookmark.IDOf(object); id != "" {
 			return c.authorizeBookmark(ctx, id, actionView)
@@ -47,11 +47,11 @@ func (c *Coordinator) authorizeObject(ctx context.Context, op remote.Op, object 
 	return rpc.Errorf(api.Forbidden, "%s needs a lease with a valid signature to %s %s; all coordinators must have the same --lease-key-file", peer.Name, op, object)
 }
 
-// isPartnerClaim reports whether a proof comes from a partner, which has no lease for its copy.
-func isPartnerClaim(proof *workpb.LeaseProof) bool { return proof != nil && proof.Fence == nil }
+// isFromShufflePartner reports whether a proof comes from a partner, which has no lease for its copy.
+func isFromShufflePartner(proof *workpb.LeaseProof) bool { return proof != nil && proof.Fence == nil }
 
-// authorizePartner lets the logged partner of an output look for that output in the store, and upload its copy.
-func (c *Coordinator) authorizePartner(ctx context.Context, op remote.Op, object string, claim *workpb.LeaseProof) error {
+// authorizeShufflePartner lets the logged partner of an output look for that output in the store, and upload its copy.
+func (c *Coordinator) authorizeShufflePartner(ctx context.Context, op remote.Op, object string, claim *workpb.LeaseProof) error {
 	l, err := c.requireLeader(ctx)
 	if err != nil {
 		return err
@@ -62,7 +62,7 @@ func (c *Coordinator) authorizePartner(ctx context.Context, op remote.Op, object
 	return l.checkOnEventLoop(ctx, func() error {
 		logged := l.ledger.State()
 		isPartner := logged.CertificateForWorker(worker) == peer.Name &&
-			logged.IsPartnerForOutput(worker, model.RangeFromProto(claim.GetRange()), object)
+			logged.HoldsPartnerCopyOfOutput(worker, model.RangeFromProto(claim.GetRange()), object)
 		isAllowedOp := op == remote.Create || op == remote.Read
 		if !isPartner || !isAllowedOp {
 			return rpc.Errorf(api.Forbidden, "worker %.63s needs a lease with a valid signature to %s %s", worker, op, object)
@@ -72,13 +72,13 @@ func (c *Coordinator) authorizePartner(ctx context.Context, op remote.Op, object
 }
 
 // authorizeShuffleRead checks whether a worker may read an output that another worker holds. It applies the same rules
-// as authorizeObject does for a read from the store.
+// as authorizeStoreAccess does for a read from the store.
 func (c *Coordinator) authorizeShuffleRead(ctx context.Context, r *workpb.CheckReaderRequest) error {
 	lease := r.GetLease()
 	if err := c.config.Bans.Check(identity.Peer{Name: r.GetCertificateName(), Token: r.GetTokenName()}); err != nil {
 		return err
 	}
-	signer := leaseSigner{keys: c.config.LeaseKeys, certificateName: r.GetCertificateName(), worker: lease.GetWorker()}
+	signer := leaseSigner{signingKeys: c.config.LeaseSigningKeys, certificateName: r.GetCertificateName(), worker: lease.GetWorker()}
 	if !signer.hasValidSignature(lease) {
 		return rpc.Errorf(api.Forbidden, "a worker needs a lease with a valid signature to read %s", r.GetName())
 	}
@@ -87,13 +87,13 @@ func (c *Coordinator) authorizeShuffleRead(ctx context.Context, r *workpb.CheckR
 	if err != nil {
 		return err
 	}
-	return l.authorizeByLease(ctx, lease, remote.Read, r.GetName())
+	return l.authorizeStoreAccessByLease(ctx, lease, remote.Read, r.GetName())
 }
 
-// authorizeByLease runs checkLeaseCovers in the event loop. If the object is part of a bookmark, it also checks who
+// authorizeStoreAccessByLease runs checkLeaseAllowsObjectAccess in the event loop. If the object is part of a bookmark, it also checks who
 // owns the bookmark.
-func (l *leader) authorizeByLease(ctx context.Context, lease *workpb.LeaseProof, op remote.Op, object string) error {
-	if err := l.checkOnEventLoop(ctx, func() error { return l.checkLeaseCovers(lease, op, object) }); err != nil {
+func (l *leader) authorizeStoreAccessByLease(ctx context.Context, lease *workpb.LeaseProof, op remote.Op, object string) error {
+	if err := l.checkOnEventLoop(ctx, func() error { return l.checkLeaseAllowsObjectAccess(lease, op, object) }); err != nil {
 		return err
 	}
 	if id := bookmark.IDOf(object); id != "" {
@@ -102,7 +102,7 @@ func (l *leader) authorizeByLease(ctx context.Context, lease *workpb.LeaseProof,
 	return nil
 }
 
-// checkOnEventLoop runs the given permission check in the event loop, and returns its result. Unlike callLoop, it
+// checkOnEventLoop runs the given permission check in the event loop, and returns its result. Unlike runOnEventLoop, it
 // doesn't wait for the log.
 func (l *leader) checkOnEventLoop(ctx context.Context, check func() error) error {
 	result := make(chan error, 1)
@@ -112,19 +112,19 @@ func (l *leader) checkOnEventLoop(ctx context.Context, check func() error) error
 	select {
 	case err := <-result:
 		return err
-	case <-l.termCtx.Done():
-		return toClientError(context.Cause(l.termCtx))
+	case <-l.leaderTermCtx.Done():
+		return toClientError(context.Cause(l.leaderTermCtx))
 	}
 }
 
-// checkLeaseCovers returns an error unless a signed lease allows an operation on an object.
+// checkLeaseAllowsObjectAccess returns an error unless a signed lease allows an operation on an object.
 // The lease may have expired, because a late outcome can still count.
-func (l *leader) checkLeaseCovers(lease *workpb.LeaseProof, op remote.Op, object string) error {
+func (l *leader) checkLeaseAllowsObjectAccess(lease *workpb.LeaseProof, op remote.Op, object string) error {
 	logged := l.ledger.State()
 	fence := model.FenceFromProto(lease.GetFence())
 	batch := model.RangeFromProto(lease.GetRange())
 	job := logged.Job(batch.Job)
-	isKnown := job != nil && fence.LogID == l.termFence.LogID && logged.HasRequiredFacts(fence)
+	isKnown := job != nil && fence.LogID == l.leaderTermFence.LogID && logged.HasFactsRequiredByLease(fence)
 	isRunning := isKnown && !job.Phase.HasEnded()
 	isOwnOutput := object == output.Name(lease.GetRange(), lease.GetFence()) ||
 		object == output.Name(output.Letters(lease.GetRange()), lease.GetFence())
@@ -132,9 +132,9 @@ func (l *leader) checkLeaseCovers(lease *workpb.LeaseProof, op remote.Op, object
 	var covered bool
 	switch {
 	case bookmark.IDOf(object) != "":
-		covered = isRunning && leaseCoversBookmark(job, batch.Stage, op, object)
+		covered = isRunning && leaseAllowsBookmarkAccess(job, batch.Stage, op, object)
 	case op == remote.Read:
-		covered = isRunning && mayReadObjectsOf(job, model.JobID(output.JobOf(object)))
+		covered = isRunning && mayReadObjectsOfJob(job, model.JobID(output.JobOf(object)))
 	case op == remote.Create:
 		isOwnFileList := lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN &&
 			object == output.FileListName(lease.GetRange(), lease.GetFence())
@@ -154,9 +154,9 @@ func (l *leader) checkLeaseCovers(lease *workpb.LeaseProof, op remote.Op, object
 	return nil
 }
 
-// mayReadObjectsOf reports whether a job may read the objects of the job with the given ID. A job may read its own
+// mayReadObjectsOfJob reports whether a job may read the objects of the job with the given ID. A job may read its own
 // objects. A new stream may also read those of the job that it replaces, until it has a checkpoint of its own.
-func mayReadObjectsOf(job *state.Job, id model.JobID) bool {
+func mayReadObjectsOfJob(job *state.Job, id model.JobID) bool {
 	isReplacedJob := id != 0 && uint64(id) == job.Settings.ReplacedJob
 	return id == job.ID || isReplacedJob && job.LatestCheckpoint() == nil
 }

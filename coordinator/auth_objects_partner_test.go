@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestAuthorizePartner_CoversOnlyLoggedCopy(t *testing.T) {
-	withCoordinator(t, Config{LeaseKeys: staticLeaseKeys("key")}, func(w *testCoordinator) {
+func TestShufflePartner_MayUploadOnlyItsOwnReplica(t *testing.T) {
+	withCoordinator(t, Config{LeaseSigningKeys: staticLeaseKeys("key")}, func(w *testCoordinator) {
 		attach := func(name string) *fakeWorker {
 			f := w.openSession()
 			f.handshake(&workpb.Attach{
@@ -33,7 +33,7 @@ func TestAuthorizePartner_CoversOnlyLoggedCopy(t *testing.T) {
 		lease := producer.nextGrant()
 		object := output.Name(lease.Range, lease.Fence)
 		check := func(worker string, op remote.Op, object string) error {
-			return w.c.AuthorizeHost(w.ctx, op, object, &workpb.LeaseProof{Worker: worker, Range: lease.Range})
+			return w.c.AuthorizeHostStoreAccess(w.ctx, op, object, &workpb.LeaseProof{Worker: worker, Range: lease.Range})
 		}
 		w.wantError("before the report", check("partner", remote.Create, object), api.Forbidden)
 

@@ -21,42 +21,42 @@ import (
 // A program may print its environment, including secrets, and people save and share web pages. So before a text
 // about a job goes to a web page, it is searched for the secrets in the job's spec.
 
-// specRef is a reference through which a job's spec can be read outside the event loop.
-type specRef struct {
-	id         model.JobID
-	inlineSpec []byte
-	overflow   *workpb.OverflowObject // the large fields; nil for a small spec
+// jobSpecRef is a reference through which a job's spec can be read outside the event loop.
+type jobSpecRef struct {
+	jobID             model.JobID
+	inlineSpec        []byte
+	largeFieldsObject *workpb.OverflowObject // the large fields; nil for a small spec
 	// settings is replaced by any retry that changes the spec, so it identifies the spec's version.
 	settings *facts.JobSettings
 }
 
-func newSpecRef(j *state.Job) specRef {
-	return specRef{id: j.ID, inlineSpec: j.EncodedSpec, overflow: j.SpecOverflow(), settings: j.Settings}
+func newJobSpecRef(j *state.Job) jobSpecRef {
+	return jobSpecRef{jobID: j.ID, inlineSpec: j.EncodedSpec, largeFieldsObject: j.LargeSpecFieldsObject(), settings: j.Settings}
 }
 
 // extractSecrets returns the secrets in the job's spec. It includes the secrets of earlier versions of the spec, which
 // retries have replaced.
-func (r specRef) extractSecrets(spec *pb.JobSpec) mask.Secrets {
+func (r jobSpecRef) extractSecrets(spec *pb.JobSpec) mask.Secrets {
 	return mask.Of(spec).With(r.settings.FormerSecrets)
 }
 
 // readSpec returns a job's spec. The caller must not modify it.
-func (l *leader) readSpec(ctx context.Context, ref specRef) (*pb.JobSpec, error) {
+func (l *leader) readSpec(ctx context.Context, ref jobSpecRef) (*pb.JobSpec, error) {
 	ctx, cancel := context.WithTimeout(ctx, metadataReadTimeout)
 	defer cancel()
-	whole, err := l.c.overflowReader.Context(ctx, &workpb.JobContext{Spec: wire.DecodeSpec(ref.inlineSpec), Overflow: ref.overflow})
+	whole, err := l.c.overflowReader.Context(ctx, &workpb.JobContext{Spec: wire.DecodeSpec(ref.inlineSpec), Overflow: ref.largeFieldsObject})
 	return whole.GetSpec(), err
 }
 
 // cachedSecrets are the secrets of one version of a job.
 type cachedSecrets struct {
-	settings *facts.JobSettings
-	secrets  mask.Secrets
+	settingsWhenCached *facts.JobSettings
+	secrets            mask.Secrets
 }
 
 // loadSecrets returns a job's secrets. It reads the spec only the first time.
-func (l *leader) loadSecrets(ctx context.Context, ref specRef) (mask.Secrets, error) {
-	if cached, ok := l.jobSecrets.Load(ref.id); ok && cached.(cachedSecrets).settings == ref.settings {
+func (l *leader) loadSecrets(ctx context.Context, ref jobSpecRef) (mask.Secrets, error) {
+	if cached, ok := l.jobSecrets.Load(ref.jobID); ok && cached.(cachedSecrets).settingsWhenCached == ref.settings {
 		return cached.(cachedSecrets).secrets, nil
 	}
 
@@ -65,32 +65,32 @@ func (l *leader) loadSecrets(ctx context.Context, ref specRef) (mask.Secrets, er
 		return nil, storeReadError(err)
 	}
 	secrets := ref.extractSecrets(spec)
-	l.jobSecrets.Store(ref.id, cachedSecrets{settings: ref.settings, secrets: secrets})
+	l.jobSecrets.Store(ref.jobID, cachedSecrets{settingsWhenCached: ref.settings, secrets: secrets})
 
 	// If the job was forgotten meanwhile, remove the entry that was just cached.
-	if _, kept := l.jobOwners.Load(ref.id); !kept {
-		l.jobSecrets.Delete(ref.id)
+	if _, kept := l.jobOwners.Load(ref.jobID); !kept {
+		l.jobSecrets.Delete(ref.jobID)
 	}
 	return secrets, nil
 }
 
 // loadSecretsByID is like loadSecrets, but takes only the job's ID.
 func (l *leader) loadSecretsByID(ctx context.Context, id model.JobID) (mask.Secrets, error) {
-	ref, err := callLoopWithJob(ctx, l, id, func(j *state.Job) (specRef, error) { return newSpecRef(j), nil })
+	ref, err := runOnEventLoopWithJob(ctx, l, id, func(j *state.Job) (jobSpecRef, error) { return newJobSpecRef(j), nil })
 	if err != nil {
 		return nil, err
 	}
 	return l.loadSecrets(ctx, ref)
 }
 
-// secretGuardWriter is a resultWriter that keeps secrets out of stale reads, which web pages use. It fails the read at
+// secretRejectingWriter is a resultWriter that keeps secrets out of stale reads, which web pages use. It fails the read at
 // the first frame that contains a secret, because masking the secret would corrupt encoded records.
-type secretGuardWriter struct {
+type secretRejectingWriter struct {
 	resultWriter
 	secrets mask.Secrets
 }
 
-func (w secretGuardWriter) writeHeader(info *resultInfo) error {
+func (w secretRejectingWriter) writeHeader(info *resultInfo) error {
 	if info.hasParquetRowGroups && len(w.secrets) > 0 { // writeFrame can't see a secret in compressed data
 		return errMayRevealSecret
 	}
@@ -99,17 +99,17 @@ func (w secretGuardWriter) writeHeader(info *resultInfo) error {
 
 var errMayRevealSecret = rpc.Errorf(api.Forbidden, "it may contain a value of --env, which pages don't show; millrace result prints it")
 
-func (w secretGuardWriter) writeFrame(frame []byte) error {
+func (w secretRejectingWriter) writeFrame(frame []byte) error {
 	if w.secrets.In(frame) {
 		return rpc.Errorf(api.Forbidden, "it contains a value of --env, which pages don't show; millrace result prints it")
 	}
 	return w.resultWriter.writeFrame(frame)
 }
 
-// maskSecretsIfStale wraps the function send so that it masks the job's secrets. It does so only for stale reads, which
+// maskSecretsForWebReads wraps the function send so that it masks the job's secrets. It does so only for stale reads, which
 // web pages use. Other reads get the exact bytes.
-func maskSecretsIfStale[M proto.Message](ctx context.Context, l *leader, id model.JobID, send func(M) error) func(M) error {
-	if !allowsStale(ctx) {
+func maskSecretsForWebReads[M proto.Message](ctx context.Context, l *leader, id model.JobID, send func(M) error) func(M) error {
+	if !allowsStaleReads(ctx) {
 		return send
 	}
 	return func(m M) error {
@@ -124,9 +124,9 @@ func maskSecretsIfStale[M proto.Message](ctx context.Context, l *leader, id mode
 // maxFormerSecretBytes limits the bytes of JobSettings.FormerSecrets. The most recent secrets are kept.
 const maxFormerSecretBytes = 16 << 10
 
-// mergeFormerSecrets returns a job's former secrets after a retry has changed its spec. The result combines the secrets
+// collectReplacedSecrets returns a job's former secrets after a retry has changed its spec. The result combines the secrets
 // of the old spec with the existing list, and omits the secrets that the new spec still contains.
-func mergeFormerSecrets(former []string, before, after *pb.JobSpec) []string {
+func collectReplacedSecrets(former []string, before, after *pb.JobSpec) []string {
 	// Build a set for fast lookups. Each line of a value counts as a secret, so there may be millions of them.
 	current := map[string]bool{}
 	for _, secret := range mask.Of(after) {

@@ -47,7 +47,7 @@ func eraseEnvVariables(ctx context.Context, jobStore store.Store, j *state.Job) 
 	j.Settings = revision.Settings
 	j.EncodedSpec = revision.Spec
 	j.Failure = mask.Message(secrets, j.Failure)
-	for _, reports := range [][]*pb.Failure{j.SkippedRecordReports, j.FailedRecordReports} {
+	for _, reports := range [][]*pb.Failure{j.UnreadableRecordReports, j.FailedRecordReports} {
 		for i, f := range reports {
 			reports[i] = mask.Message(secrets, f)
 		}

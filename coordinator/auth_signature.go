@@ -25,7 +25,7 @@ type leaseRef interface {
 // leaseSigner signs and verifies the leases of one worker. Grants are not in the log,
 // so the signature is a new leader's only evidence that the worker was granted a lease.
 type leaseSigner struct {
-	keys            func() [][]byte // returns the signing keys; if the field is nil, every lease is valid
+	signingKeys     func() [][]byte // returns the signing keys; if the field is nil, every lease is valid
 	certificateName string          // the name in the worker's certificate
 	worker          string
 }
@@ -33,20 +33,20 @@ type leaseSigner struct {
 // signerForCaller returns the signer for the worker that makes a call.
 func (c *Coordinator) signerForCaller(ctx context.Context, worker string) leaseSigner {
 	peer, _ := identity.PeerFromContext(ctx)
-	return leaseSigner{keys: c.config.LeaseKeys, certificateName: peer.Name, worker: worker}
+	return leaseSigner{signingKeys: c.config.LeaseSigningKeys, certificateName: peer.Name, worker: worker}
 }
 
 // sign adds the signature to a grant.
 func (s leaseSigner) sign(lease *workpb.Lease) *workpb.Lease {
-	if s.keys != nil {
-		lease.Fence.Signature = s.computeSignature(s.keys()[0], lease)
+	if s.signingKeys != nil {
+		lease.Fence.Signature = s.computeSignature(s.signingKeys()[0], lease)
 	}
 	return lease
 }
 
 // hasValidSignature reports whether a coordinator granted this lease to this worker.
 func (s leaseSigner) hasValidSignature(lease leaseRef) bool {
-	return s.keys == nil || slices.ContainsFunc(s.keys(), func(key []byte) bool {
+	return s.signingKeys == nil || slices.ContainsFunc(s.signingKeys(), func(key []byte) bool {
 		return hmac.Equal(lease.GetFence().GetSignature(), s.computeSignature(key, lease))
 	})
 }
@@ -96,7 +96,7 @@ func (l *leader) dropUnsignedLeases(s *session, request *workpb.SessionRequest) 
 	}
 
 	if unsignedCount > 0 {
-		s.unsignedWarningOnce.Do(func() {
+		s.badSignatureWarningOnce.Do(func() {
 			l.logger.Warn("leases without a valid signature are ignored: they are forged, or the coordinators differ in --lease-key-file",
 				"worker", string(s.worker), "certificate", s.leaseSigner.certificateName, "peer", s.attachInfo.remoteAddress)
 		})

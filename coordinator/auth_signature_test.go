@@ -45,7 +45,7 @@ func TestLeaseSignature_CoversEveryField(t *testing.T) {
 			t.Errorf("change %d keeps the signature valid", i)
 		}
 	}
-	for i, other := range []leaseSigner{{staticLeaseKeys("other"), "cert", "w1"}, {s.keys, "cert", "w2"}, {s.keys, "trec", "w1"}, {s.keys, "certw", "1"}} {
+	for i, other := range []leaseSigner{{staticLeaseKeys("other"), "cert", "w1"}, {s.signingKeys, "cert", "w2"}, {s.signingKeys, "trec", "w1"}, {s.signingKeys, "certw", "1"}} {
 		if other.hasValidSignature(lease) {
 			t.Errorf("signer %d accepts the lease", i)
 		}
@@ -57,7 +57,7 @@ func TestLeaseSignature_CoversEveryField(t *testing.T) {
 func TestLeaseSignature_OnlyHolderCanReportOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net, config := &fakeNetwork{}, durableConfig(store.NewMemory(), firstAddress)
-		config.LeaseKeys = staticLeaseKeys("old")
+		config.LeaseSigningKeys = staticLeaseKeys("old")
 		w := newTestCoordinator(t, net, config)
 		job, err := w.client.Submit(w.ctx, newSpec(), "")
 		must.OK(w, err)
@@ -70,7 +70,7 @@ func TestLeaseSignature_OnlyHolderCanReportOutcome(t *testing.T) {
 		honest.completeLease(leases[0], "a")
 		w.close()
 
-		config.LeaseKeys = staticLeaseKeys("new", "old")
+		config.LeaseSigningKeys = staticLeaseKeys("new", "old")
 		w = newTestCoordinator(t, net, config)
 		defer w.close()
 		thief = w.openSession()
@@ -90,7 +90,7 @@ func TestLeaseSignature_OnlyHolderCanReportOutcome(t *testing.T) {
 }
 
 func TestLeaseSignature_LimitsShuffleReadsToOwnJob(t *testing.T) {
-	withCoordinator(t, Config{LeaseKeys: staticLeaseKeys("key")}, func(w *testCoordinator) {
+	withCoordinator(t, Config{LeaseSigningKeys: staticLeaseKeys("key")}, func(w *testCoordinator) {
 		w.submitReadOnce("")
 		f := w.attachWithLeases("w1")
 		f.sendCredit(1)
@@ -106,15 +106,15 @@ func TestLeaseSignature_LimitsShuffleReadsToOwnJob(t *testing.T) {
 		w.wantError("another job", check(2, "w1", ""), api.Forbidden)
 		w.wantError("another worker", check(1, "w2", ""), api.Forbidden)
 		w.wantError("another certificate", check(1, "w1", "thief"), api.Forbidden)
-		w.c.config.Bans.Set([]string{""})
+		w.c.config.Bans.SetBannedNames([]string{""})
 		w.wantError("a banned certificate", check(1, "w1", ""), api.Forbidden)
 	})
 }
 
-func TestLeaseSignature_RetiredKeyRerunsBatch(t *testing.T) {
+func TestLeaseSignature_BatchRerunsIfSigningKeyIsRemoved(t *testing.T) {
 	var key atomic.Value
 	key.Store("old")
-	withCoordinator(t, Config{LeaseKeys: func() [][]byte { return staticLeaseKeys(key.Load().(string))() }}, func(w *testCoordinator) {
+	withCoordinator(t, Config{LeaseSigningKeys: func() [][]byte { return staticLeaseKeys(key.Load().(string))() }}, func(w *testCoordinator) {
 		job, f := w.submitReadOnce(""), w.attachWithLeases("w1")
 		f.sendCredit(3)
 		f.reportPlan(newPlan(1))

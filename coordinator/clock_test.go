@@ -91,7 +91,7 @@ func TestWallClock_NewLeaderIgnoresPredecessorsJump(t *testing.T) {
 
 // The wall clock is wrong at first. After it is corrected, a job's times are shown correctly, even under the next
 // leader.
-func TestWallClock_JobTimesFollowCorrection(t *testing.T) {
+func TestWallClock_JobTimesAreRightAfterClockIsCorrected(t *testing.T) {
 	for _, wrong := range []time.Duration{year, -year} {
 		synctest.Test(t, func(t *testing.T) {
 			s, net, clock := store.NewMemory(), &fakeNetwork{}, &skewedClock{}

@@ -32,17 +32,17 @@ type Config struct {
 	Store store.Store
 	// StoreURL is where workers can open the store directly, or empty if they can't.
 	StoreURL string
-	// PrivateStore makes workers reach the store through the coordinator. A worker is rejected if it can read the
+	// ProxyWorkerStoreAccess makes workers reach the store through the coordinator. A worker is rejected if it can read the
 	// store directly at StoreURL.
-	PrivateStore bool
-	// LeaseKeys returns the keys for signing leases. New leases are signed with the first key, and signatures
-	// made with any of the keys are accepted. LeaseKeys must be set if TLS is used. If it is nil, leases are not
+	ProxyWorkerStoreAccess bool
+	// LeaseSigningKeys returns the keys for signing leases. New leases are signed with the first key, and signatures
+	// made with any of the keys are accepted. LeaseSigningKeys must be set if TLS is used. If it is nil, leases are not
 	// signed.
-	LeaseKeys func() [][]byte
-	// Durable keeps the ledger's log in Store. Jobs then outlive this process, and coordinators that share the
+	LeaseSigningKeys func() [][]byte
+	// HasDurableLog keeps the ledger's log in Store. Jobs then outlive this process, and coordinators that share the
 	// store elect a leader. If Durable is false, there is no log, and answers are sent without waiting for a
 	// write.
-	Durable bool
+	HasDurableLog bool
 	// UsesCertificates records in the log that the cluster uses certificates.
 	UsesCertificates bool
 	// CertificateExpiry returns the expiry time of this coordinator's certificate. It is nil without TLS.
@@ -73,17 +73,17 @@ type Config struct {
 	// HeartbeatInterval is how often a worker must renew its leases. The default is 1 s, or longer with many workers.
 	// It is at most a third of LeaseDuration, so that a lease survives two lost heartbeats.
 	HeartbeatInterval time.Duration
-	// WorkerGoneTimeout is how long to wait for a disconnected worker to return. The default is 30 s, or three times
+	// WorkerReconnectTimeout is how long to wait for a disconnected worker to return. The default is 30 s, or three times
 	// LeaseDuration if that is longer.
-	WorkerGoneTimeout time.Duration
+	WorkerReconnectTimeout time.Duration
 	// TargetBatchTime is how long an automatically sized batch should take. Zero selects the ledger's default.
 	TargetBatchTime time.Duration
 
-	// Quotas limits the concurrent leases of each named user, over all jobs. By default there are no quotas. A
+	// SlotQuotasByUser limits the concurrent leases of each named user, over all jobs. By default there are no quotas. A
 	// name has 1 to 63 bytes.
-	Quotas map[string]int
-	// DefaultQuota is the quota of every user that Quotas does not name. The default is no limit.
-	DefaultQuota int
+	SlotQuotasByUser map[string]int
+	// DefaultSlotQuota is the quota of every user that Quotas does not name. The default is no limit.
+	DefaultSlotQuota int
 	// MaxBatchTime is the time limit for one attempt at a batch. The default is no limit.
 	MaxBatchTime time.Duration
 
@@ -109,8 +109,8 @@ type Config struct {
 	// MaxUploadBytes limits the bytes that a client uploads with a job. The default is 100 GiB.
 	MaxUploadBytes int64
 
-	// Access says what clients may do with other users' jobs. The default is AccessOwn.
-	Access Access
+	// JobAccess says what clients may do with other users' jobs. The default is AccessOwn.
+	JobAccess JobAccessPolicy
 
 	// MaxMemoryBytes limits the memory used for callers, in bytes. The default is 1 GiB. It is split equally among four
 	// uses: open calls, large messages, job definitions, and results in transit. Another eighth of MaxMemoryBytes, on
@@ -119,20 +119,20 @@ type Config struct {
 	// MaxJobs limits the number of unfinished jobs. The default is 20,000. A user may not have more jobs than the
 	// capacity that remains free, so one user gets at most half of the limit.
 	MaxJobs int
-	// WorkerWaitTimeout is how long a job waits for a suitable worker when none of the attached workers can run it.
+	// NoEligibleWorkerTimeout is how long a job waits for a suitable worker when none of the attached workers can run it.
 	// The default is 24 h.
-	WorkerWaitTimeout time.Duration
+	NoEligibleWorkerTimeout time.Duration
 	// MaxEndedJobs is the maximum number of ended jobs that are kept. The oldest are removed first. The default is
 	// 1,000.
 	MaxEndedJobs int
 	// MaxSessions limits the workers that are attached at one time. The default is 10,000.
 	MaxSessions int
-	// MaxWatchers limits the number of WatchJob streams. The default is 20,000. A caller may not have more streams
+	// MaxJobWatchers limits the number of WatchJob streams. The default is 20,000. A caller may not have more streams
 	// than the capacity that remains free, so one caller gets at most half of the limit.
-	MaxWatchers int
-	// MaxReaders limits the number of streams that read results. Callers share it by the same rule as MaxWatchers.
+	MaxJobWatchers int
+	// MaxResultReaders limits the number of streams that read results. Callers share it by the same rule as MaxJobWatchers.
 	// The default is 512.
-	MaxReaders int
+	MaxResultReaders int
 
 	// MaxQueuedOrders is how many orders may be queued for one worker. A worker that falls further behind is
 	// disconnected. The default is 100,000.
@@ -199,19 +199,19 @@ func (c Config) withDefaults() Config {
 	defaults := ledger.DefaultConfig()
 	c.LeaseDuration = cmp.Or(c.LeaseDuration, defaults.Fleet.LeaseDuration)
 	c.HeartbeatInterval = cmp.Or(c.HeartbeatInterval, min(defaults.Fleet.HeartbeatInterval, c.LeaseDuration/3))
-	c.WorkerGoneTimeout = cmp.Or(c.WorkerGoneTimeout, max(defaults.Fleet.ReconnectTimeout, 3*c.LeaseDuration))
+	c.WorkerReconnectTimeout = cmp.Or(c.WorkerReconnectTimeout, max(defaults.Fleet.ReconnectTimeout, 3*c.LeaseDuration))
 	c.TargetBatchTime = cmp.Or(c.TargetBatchTime, defaults.BatchSizing.TargetDuration)
 	c.JobRetention = cmp.Or(c.JobRetention, defaults.JobRetention)
 
 	c.MaxUploadBytes = cmp.Or(c.MaxUploadBytes, DefaultMaxUploadBytes)
 	c.MaxMemoryBytes = cmp.Or(c.MaxMemoryBytes, defaultMaxMemoryBytes)
-	c.Access = cmp.Or(c.Access, AccessOwn)
+	c.JobAccess = cmp.Or(c.JobAccess, AccessOwn)
 	c.MaxJobs = cmp.Or(c.MaxJobs, defaults.MaxLiveJobs)
-	c.WorkerWaitTimeout = cmp.Or(c.WorkerWaitTimeout, defaults.UnschedulableTimeout)
+	c.NoEligibleWorkerTimeout = cmp.Or(c.NoEligibleWorkerTimeout, defaults.UnschedulableTimeout)
 	c.MaxEndedJobs = cmp.Or(c.MaxEndedJobs, defaults.MaxEndedJobs)
 	c.MaxSessions = cmp.Or(c.MaxSessions, defaults.Fleet.MaxWorkers)
-	c.MaxWatchers = cmp.Or(c.MaxWatchers, defaultMaxWatchers)
-	c.MaxReaders = cmp.Or(c.MaxReaders, defaultMaxReaders)
+	c.MaxJobWatchers = cmp.Or(c.MaxJobWatchers, defaultMaxWatchers)
+	c.MaxResultReaders = cmp.Or(c.MaxResultReaders, defaultMaxReaders)
 	c.MaxQueuedOrders = cmp.Or(c.MaxQueuedOrders, defaultMaxQueuedOrders)
 	return c
 }
@@ -231,40 +231,40 @@ func (c Config) validateDurations() error {
 	return errors.Join(
 		checkSettingRange("Heartbeat (--heartbeat)", c.HeartbeatInterval, minHeartbeatInterval, c.LeaseDuration/3),
 		checkSettingRange("TargetLease (--target-lease)", c.TargetBatchTime, 0, maxLeaseDuration),
-		checkSettingRange("WorkerGone (--worker-gone)", c.WorkerGoneTimeout, c.LeaseDuration, maxDurationSetting),
+		checkSettingRange("WorkerGone (--worker-gone)", c.WorkerReconnectTimeout, c.LeaseDuration, maxDurationSetting),
 		checkSettingRange("MaxBatchTime (--max-batch-time)", c.MaxBatchTime, 0, maxDurationSetting),
 		checkSettingRange("KeepFor (--keep-for)", c.JobRetention, time.Millisecond, maxDurationSetting),
-		checkSettingRange("WaitForWorker (--wait-for-worker)", c.WorkerWaitTimeout, time.Millisecond, maxDurationSetting),
+		checkSettingRange("WaitForWorker (--wait-for-worker)", c.NoEligibleWorkerTimeout, time.Millisecond, maxDurationSetting),
 	)
 }
 
 func (c Config) validateLimits() error {
 	minAddressBytes := 0
-	if c.Durable {
+	if c.HasDurableLog {
 		minAddressBytes = 1
 	}
 	return errors.Join(
 		checkSettingRange("the length of Address", len(c.Address), minAddressBytes, maxAddressBytes),
-		checkSettingRange("DefaultQuota", c.DefaultQuota, 0, maxCountSetting),
+		checkSettingRange("DefaultQuota", c.DefaultSlotQuota, 0, maxCountSetting),
 		checkSettingRange("MaxUpload (--max-upload)", c.MaxUploadBytes, 1, maxByteSetting),
 		checkSettingRange("MaxMemory (--max-memory)", c.MaxMemoryBytes, minMemoryBytes, maxByteSetting),
-		c.Access.validate(),
+		c.JobAccess.validate(),
 		checkSettingRange("MaxJobs (--max-jobs)", c.MaxJobs, 1, maxCountSetting),
 		checkSettingRange("KeepJobs (--keep-jobs)", c.MaxEndedJobs, 1, maxCountSetting),
 		checkSettingRange("MaxSessions (--max-workers)", c.MaxSessions, 1, maxCountSetting),
-		checkSettingRange("MaxWatchers", c.MaxWatchers, 1, maxCountSetting),
-		checkSettingRange("MaxReaders", c.MaxReaders, 1, maxCountSetting),
+		checkSettingRange("MaxWatchers", c.MaxJobWatchers, 1, maxCountSetting),
+		checkSettingRange("MaxReaders", c.MaxResultReaders, 1, maxCountSetting),
 		checkSettingRange("SessionQueue", c.MaxQueuedOrders, minQueuedOrders, maxCountSetting),
 	)
 }
 
 func (c Config) validateQuotas() error {
 	var errs []error
-	for _, user := range slices.Sorted(maps.Keys(c.Quotas)) {
+	for _, user := range slices.Sorted(maps.Keys(c.SlotQuotasByUser)) {
 		if user == "" || len(user) > maxNameBytes {
 			errs = append(errs, fmt.Errorf("coordinator: Quotas has the user %q; a name has 1 to %d bytes", user, maxNameBytes))
 		}
-		errs = append(errs, checkSettingRange(fmt.Sprintf("Quotas[%q]", user), c.Quotas[user], 1, maxCountSetting))
+		errs = append(errs, checkSettingRange(fmt.Sprintf("Quotas[%q]", user), c.SlotQuotasByUser[user], 1, maxCountSetting))
 	}
 	return errors.Join(errs...)
 }
@@ -273,24 +273,24 @@ func (c Config) ledgerConfig() ledger.Config {
 	l := ledger.DefaultConfig()
 	l.Fleet.LeaseDuration = c.LeaseDuration
 	l.Fleet.HeartbeatInterval = c.HeartbeatInterval
-	l.Fleet.ReconnectTimeout = c.WorkerGoneTimeout
+	l.Fleet.ReconnectTimeout = c.WorkerReconnectTimeout
 	l.Fleet.MaxWorkers = c.MaxSessions
 	l.FailoverGrace = c.LeaseDuration
 
-	l.SlotQuotasByUser = c.Quotas
-	l.DefaultSlotQuota = c.DefaultQuota
+	l.SlotQuotasByUser = c.SlotQuotasByUser
+	l.DefaultSlotQuota = c.DefaultSlotQuota
 	l.JobRetention = c.JobRetention
 	l.BatchSizing.TargetDuration = c.TargetBatchTime
 	l.BatchSizing.MinDuration = min(l.BatchSizing.MinDuration, c.TargetBatchTime)
 	l.MaxLiveJobs = c.MaxJobs
 	l.MaxEndedJobs = c.MaxEndedJobs
 	l.MaxJobMemoryBytes = c.MaxMemoryBytes / memoryBudgetCount
-	l.UnschedulableTimeout = c.WorkerWaitTimeout
+	l.UnschedulableTimeout = c.NoEligibleWorkerTimeout
 
 	l.InProcessWorker = c.InProcessWorker
 	l.MaxBatchTimeout = c.MaxBatchTime
 	l.PlanningWorkerName = c.PlanningWorkerName
-	l.MaxBuiltinStageLeases = c.Cores
+	l.MaxLeasesWithoutUserCode = c.Cores
 	l.SingleWorker = c.InProcessWorker && c.PlanningWorkerName == ""
 	return l
 }

@@ -26,7 +26,7 @@ func TestConfig_DefaultsAreValid(t *testing.T) {
 func TestConfig_ReportsAllErrors(t *testing.T) {
 	_, err := New(Config{
 		LeaseDuration: time.Minute, HeartbeatInterval: 40 * time.Second, MaxJobs: -1, MaxMemoryBytes: 1,
-		Durable: true, MaxEndedJobs: 1 << 30, TargetBatchTime: -time.Second,
+		HasDurableLog: true, MaxEndedJobs: 1 << 30, TargetBatchTime: -time.Second,
 	})
 	if err == nil {
 		t.Fatal("got no error for an invalid config")
@@ -43,8 +43,8 @@ func TestConfig_InvalidSettingGivesOneError(t *testing.T) {
 	for name, c := range map[string]Config{
 		"Lease":      {LeaseDuration: time.Millisecond},
 		"Heartbeat":  {LeaseDuration: time.Second, HeartbeatInterval: 5 * time.Second},
-		"WorkerGone": {WorkerGoneTimeout: time.Second},
-		"Quotas":     {Quotas: map[string]int{"a": 0}},
+		"WorkerGone": {WorkerReconnectTimeout: time.Second},
+		"Quotas":     {SlotQuotasByUser: map[string]int{"a": 0}},
 	} {
 		_, err := New(c)
 		if err == nil || strings.Count(err.Error(), "\n") > 0 || !strings.Contains(err.Error(), name) {

@@ -34,25 +34,25 @@ type Coordinator struct {
 	healthServer *health.Server
 	watchdog     watchdog
 
-	routing     atomic.Pointer[callRouting]
+	callRouting atomic.Pointer[callRouting]
 	loop        *eventLoop // used only by Run's goroutine
 	inbox       chan inboxItem
 	loopStopped chan struct{} // closed when the event loop has stopped
 	goroutines  goroutineGroup
 
 	admissionGate      *admission.Gate
-	transitMemory      *admission.Budget // memory for results and relayed records in transit
+	dataTransferMemory *admission.Budget // memory for results and relayed records in transit
 	queuedCallBudget   *admission.Budget // client calls that wait for the event loop
 	reservedStoreBytes atomic.Int64      // bytes of submissions that are not yet in the log
 
 	startedAt         time.Time
 	startedAtWallTime model.Time // the coordinator's start time on the wall clock
 
-	fileListReader     *filelist.Reader
-	overflowReader     *overflow.Reader
-	storeProbeName     atomic.Value  // the name of the store probe; see currentStoreProbe
-	portProbeSemaphore chan struct{} // a semaphore for probes of workers' addresses
-	dialWorker         dialFunc
+	fileListReader       *filelist.Reader
+	overflowReader       *overflow.Reader
+	storeProbeObjectName atomic.Value  // the name of the store probe; see currentStoreProbeObject
+	portProbeSemaphore   chan struct{} // a semaphore for probes of workers' addresses
+	dialWorker           dialFunc
 }
 
 // New returns a coordinator, or all errors in its config.
@@ -65,7 +65,7 @@ func New(config Config) (*Coordinator, error) {
 	c := &Coordinator{
 		config:             config,
 		healthServer:       health.NewServer(),
-		watchdog:           watchdog{pulse: make(chan struct{}, 1)},
+		watchdog:           watchdog{wakeEventLoop: make(chan struct{}, 1)},
 		inbox:              make(chan inboxItem, inboxCapacity),
 		loopStopped:        make(chan struct{}),
 		portProbeSemaphore: make(chan struct{}, maxConcurrentPortProbes),
@@ -73,7 +73,7 @@ func New(config Config) (*Coordinator, error) {
 		overflowReader:     overflow.NewReader(config.Store),
 		dialWorker:         (&net.Dialer{}).DialContext,
 		admissionGate:      admission.New(config.Logger, config.MaxMemoryBytes/memoryBudgetCount),
-		transitMemory:      admission.NewBudget(config.MaxMemoryBytes/memoryBudgetCount, admission.OutOfMemoryMessage),
+		dataTransferMemory: admission.NewBudget(config.MaxMemoryBytes/memoryBudgetCount, admission.OutOfMemoryMessage),
 		queuedCallBudget:   admission.NewBudget(maxQueuedCalls, "too many calls wait for the coordinator"),
 	}
 	c.startedAt = time.Now()
@@ -81,13 +81,13 @@ func New(config Config) (*Coordinator, error) {
 	c.loop = newEventLoop(c)
 
 	// Calls wait, and health checks for the leader fail, until Run has found out who leads.
-	c.routing.Store(&callRouting{superseded: make(chan struct{})})
+	c.callRouting.Store(&callRouting{routingChanged: make(chan struct{})})
 	c.setHealth(leaderHealthService, false)
 	return c, nil
 }
 
-// Limits returns MaxMemoryBytes and MaxSessions, with their defaults applied.
-func (c *Coordinator) Limits() (memory int64, workers int) {
+// MemoryAndSessionLimits returns MaxMemoryBytes and MaxSessions, with their defaults applied.
+func (c *Coordinator) MemoryAndSessionLimits() (memory int64, workers int) {
 	return c.config.MaxMemoryBytes, c.config.MaxSessions
 }
 
@@ -96,9 +96,9 @@ func (c *Coordinator) Limits() (memory int64, workers int) {
 // it ends fail.
 func (c *Coordinator) Run(ctx context.Context) error {
 	backgroundCtx, stopBackground := context.WithCancel(ctx)
-	c.createStoreProbe(backgroundCtx)
+	c.createStoreProbeObject(backgroundCtx)
 	// Watch for hangs only if a standby could take over, which requires a log and a real cluster.
-	if c.config.Durable && !c.config.InProcessWorker {
+	if c.config.HasDurableLog && !c.config.InProcessWorker {
 		c.goroutines.tryGo(func() { c.runWatchdog(backgroundCtx) })
 	}
 
@@ -122,7 +122,7 @@ func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	pb.RegisterInspectServiceServer(services, &inspectService{c: c})
 	workpb.RegisterWorkerServiceServer(services, c.WorkerService())
 	workpb.RegisterRelayServiceServer(services, &relayService{c: c})
-	remote.Register(services, c.config.Store, c.authorizeObject, c.authorizeShuffleRead, c.awaitLogWrite)
+	remote.Register(services, c.config.Store, c.authorizeStoreAccess, c.authorizeShuffleRead, c.awaitLogWrite)
 	healthpb.RegisterHealthServer(services, c.healthServer)
 	reflection.Register(publicServiceFilter{services})
 	return services

@@ -4,7 +4,7 @@
 // the log.
 //
 // One goroutine, the event loop, runs the ledger. A gRPC handler decodes its request, passes a function to the event
-// loop with callLoop, and encodes the result. Start reading at eventloop.go, and then follow an event through
+// loop with runOnEventLoop, and encodes the result. Start reading at eventloop.go, and then follow an event through
 // leader.go.
 //
 // Two protocols are explained elsewhere: "The log and failover" in package

@@ -29,18 +29,18 @@ import (
 
 // eventLoop is the state of the event loop. It holds the log, and either the leader's state or a standby's replica.
 type eventLoop struct {
-	c         *Coordinator
-	logger    *slog.Logger
-	log       *log.Log // nil without Config.Durable
-	wakeTimer *time.Timer
+	c          *Coordinator
+	logger     *slog.Logger
+	durableLog *log.Log // nil without Config.HasDurableLog
+	wakeTimer  *time.Timer
 
-	ephemeralLogName consensus.LogName // stands in for the log's name without Config.Durable
+	ephemeralLogName consensus.LogName // stands in for the log's name without Config.HasDurableLog
 
-	leader   *leader          // nil while this coordinator does not lead
-	replica  dispatch.Replica // follows the log while another coordinator leads
-	election electionState
-	handover handoverStatus
-	stallErr error // the error for calls while the store fails
+	leader         *leader          // nil while this coordinator does not lead
+	standbyReplica dispatch.Replica // follows the log while another coordinator leads
+	election       electionState
+	handover       handoverStatus
+	storeOutageErr error // the error for calls while the store fails
 
 	// gossipMembers holds the gossip members by name. If several processes have used a name, it holds the newest.
 	gossipMembers map[string]gossip.Member
@@ -48,23 +48,23 @@ type eventLoop struct {
 
 func newEventLoop(c *Coordinator) *eventLoop {
 	return &eventLoop{
-		c:             c,
-		logger:        c.config.Logger,
-		wakeTimer:     time.NewTimer(time.Hour), // the duration is a placeholder, which the leader resets
-		replica:       dispatch.Replica{State: state.New()},
-		gossipMembers: make(map[string]gossip.Member),
+		c:              c,
+		logger:         c.config.Logger,
+		wakeTimer:      time.NewTimer(time.Hour), // the duration is a placeholder, which the leader resets
+		standbyReplica: dispatch.Replica{State: state.New()},
+		gossipMembers:  make(map[string]gossip.Member),
 	}
 }
 
-// openLogOrLead opens the log, and returns the channel that signals its notifications. Without a log, this coordinator
+// openLogOrBecomeLeader opens the log, and returns the channel that signals its notifications. Without a log, this coordinator
 // becomes the leader at once.
-func (loop *eventLoop) openLogOrLead() (logReady <-chan struct{}, err error) {
+func (loop *eventLoop) openLogOrBecomeLeader() (logReady <-chan struct{}, err error) {
 	config := &loop.c.config
-	if !config.Durable {
+	if !config.HasDurableLog {
 		leading := consensus.BecameLeader{Term: 1}
 		rand.Read(leading.LogName[:])
 		if job := config.PreloadedJob; job != nil {
-			loop.replica.State = job.ledgerState
+			loop.standbyReplica.State = job.ledgerState
 			leading.LogName = job.logPosition.LogName
 			leading.Term = job.logPosition.Term + 1
 		}
@@ -74,17 +74,17 @@ func (loop *eventLoop) openLogOrLead() (logReady <-chan struct{}, err error) {
 	}
 
 	options := log.Options{WriterAddress: config.Address, UsesTLS: config.UsesCertificates, Logger: loop.logger}
-	loop.log, err = log.Open(config.Store, options)
+	loop.durableLog, err = log.Open(config.Store, options)
 	if err != nil {
 		return nil, err
 	}
-	return loop.log.Ready(), nil
+	return loop.durableLog.Ready(), nil
 }
 
 // run serves calls until the context ends.
 func (loop *eventLoop) run(ctx context.Context) error {
 	defer loop.close()
-	logReady, err := loop.openLogOrLead()
+	logReady, err := loop.openLogOrBecomeLeader()
 	if err != nil {
 		return err
 	}
@@ -102,13 +102,13 @@ func (loop *eventLoop) run(ctx context.Context) error {
 			}
 		case <-usageTicker.C:
 			if loop.leader != nil {
-				loop.leader.recordUsage()
+				loop.leader.recordSlotUsage()
 			}
 		case <-logReady:
-			if err := loop.processLogEvents(); err != nil {
+			if err := loop.processLogNotifications(); err != nil {
 				return err
 			}
-		case <-loop.c.watchdog.pulse:
+		case <-loop.c.watchdog.wakeEventLoop:
 			// Wake up only to reset the watchdog.
 		case <-ctx.Done():
 			return loop.flushLogBeforeExit(logReady)
@@ -124,7 +124,7 @@ func (loop *eventLoop) run(ctx context.Context) error {
 // flushLogBeforeExit waits until all facts are durable, so that the next leader doesn't repeat finished work. It gives
 // up if the store fails.
 func (loop *eventLoop) flushLogBeforeExit(logReady <-chan struct{}) error {
-	if loop.log == nil || loop.leader == nil {
+	if loop.durableLog == nil || loop.leader == nil {
 		return nil
 	}
 
@@ -132,11 +132,11 @@ func (loop *eventLoop) flushLogBeforeExit(logReady <-chan struct{}) error {
 	loop.leader.dispatcher.WhenDurable(func() { isDurable = true })
 	for {
 		loop.leader.flushLogAndSessions()
-		if isDurable || loop.stallErr != nil {
+		if isDurable || loop.storeOutageErr != nil {
 			return nil
 		}
 		<-logReady
-		if err := loop.processLogEvents(); err != nil || loop.leader == nil {
+		if err := loop.processLogNotifications(); err != nil || loop.leader == nil {
 			return err
 		}
 	}
@@ -146,42 +146,42 @@ func (loop *eventLoop) close() {
 	loop.wakeTimer.Stop()
 	loop.stopWatchingLeader()
 	loop.stepDown(errStopped)
-	if loop.log != nil {
-		loop.log.Close()
+	if loop.durableLog != nil {
+		loop.durableLog.Close()
 	}
 }
 
-// processLogEvents handles the log's new notifications, applies the election rule, and starts a snapshot when
+// processLogNotifications handles the log's new notifications, applies the election rule, and starts a snapshot when
 // one is due.
-func (loop *eventLoop) processLogEvents() error {
-	for _, n := range loop.log.Advance() {
-		if err := loop.handleLogEvent(n); err != nil {
+func (loop *eventLoop) processLogNotifications() error {
+	for _, n := range loop.durableLog.Advance() {
+		if err := loop.handleLogNotification(n); err != nil {
 			return fmt.Errorf("follow the log: %w", err)
 		}
 		if loop.leader == nil {
-			loop.c.config.Bans.Set(loop.replica.State.BannedCredentials)
+			loop.c.config.Bans.SetBannedNames(loop.standbyReplica.State.BannedCredentials)
 		}
 	}
 
 	loop.campaignIfLeaderLost()
-	loop.recordLiveness()
-	if loop.log.WantsSnapshot() {
-		loop.log.RequestSnapshot(loop.leader.ledger.State().CaptureSnapshot())
+	loop.updateLeaderLivenessFact()
+	if loop.durableLog.WantsSnapshot() {
+		loop.durableLog.RequestSnapshot(loop.leader.ledger.State().CaptureSnapshot())
 	}
 	return nil
 }
 
-// handleLogEvent reacts to one notification from the log. An error stops the coordinator.
-func (loop *eventLoop) handleLogEvent(n consensus.Notification) error {
+// handleLogNotification reacts to one notification from the log. An error stops the coordinator.
+func (loop *eventLoop) handleLogNotification(n consensus.Notification) error {
 	switch n := n.(type) {
 	case consensus.StateRestored:
 		// Without a snapshot, the log may be empty, so try to lead the first term.
 		if len(n.State) == 0 {
-			loop.log.RequestLeadership(1)
+			loop.durableLog.RequestLeadership(1)
 		}
-		return loop.replica.RestoreSnapshot(n.State)
+		return loop.standbyReplica.RestoreSnapshot(n.State)
 	case consensus.Facts:
-		return loop.replica.ApplyFacts(n)
+		return loop.standbyReplica.ApplyFacts(n)
 
 	case consensus.LeaderChanged:
 		return loop.handleTermStarted(n)
@@ -198,10 +198,10 @@ func (loop *eventLoop) handleLogEvent(n consensus.Notification) error {
 
 	case consensus.StoreStalled:
 		loop.logger.Error("the store fails: no new batches or jobs start until it recovers", "error", n.Err)
-		loop.setStallError(logStalledError(n.Err))
+		loop.setStoreOutageError(logStalledError(n.Err))
 	case consensus.LogResumed:
 		loop.logger.Info("the store works again")
-		loop.setStallError(nil)
+		loop.setStoreOutageError(nil)
 
 	case consensus.DamagedSnapshotSkipped:
 		if err := log.ExplainFormatError(n.Err); err != nil {
@@ -213,7 +213,7 @@ func (loop *eventLoop) handleLogEvent(n consensus.Notification) error {
 			return err
 		}
 		loop.logger.Error("the log is damaged; later entries are not read", "error", n.Err)
-		loop.setStallError(rpc.Errorf(api.Internal, "the coordinator's log is damaged: %v; run millrace admin store check, and restore a backup", n.Err))
+		loop.setStoreOutageError(rpc.Errorf(api.Internal, "the coordinator's log is damaged: %v; run millrace admin store check, and restore a backup", n.Err))
 		loop.c.config.OnLogDamaged(n.Err)
 	}
 	return nil
@@ -222,10 +222,10 @@ func (loop *eventLoop) handleLogEvent(n consensus.Notification) error {
 // logPosition returns the log's name, and the number of the last entry that this coordinator has read or written.
 // Both are zero before the first entry.
 func (loop *eventLoop) logPosition() (consensus.LogName, consensus.EntryNumber) {
-	if loop.log == nil {
+	if loop.durableLog == nil {
 		return consensus.LogName{}, 0
 	}
-	return loop.log.Position()
+	return loop.durableLog.Position()
 }
 
 // errDeposed is the error for calls when another coordinator takes over.
@@ -234,7 +234,7 @@ var errDeposed = rpc.Errorf(api.Unavailable, "another coordinator has taken over
 // becomeLeader begins a term in which this coordinator leads, and starts routing calls to the new leader.
 func (loop *eventLoop) becomeLeader(n consensus.BecameLeader) {
 	loop.stopWatchingLeader()
-	loop.election.lastLedTerm = n.Term
+	loop.election.lastTermAsLeader = n.Term
 	loop.leader = newLeader(loop, n)
 	for _, m := range loop.gossipMembers {
 		loop.leader.handleGossip(m)
@@ -251,8 +251,8 @@ func (loop *eventLoop) stepDown(cause error) {
 	if loop.leader == nil {
 		return
 	}
-	loop.replica.State = loop.leader.ledger.State()
-	loop.leader.endTerm(cause)
+	loop.standbyReplica.State = loop.leader.ledger.State()
+	loop.leader.endLeaderTerm(cause)
 	loop.leader.endTraces()
 	loop.leader = nil
 	loop.c.routeCalls(nil, nil)

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// A gRPC handler runs in its own goroutine, and may not use the ledger directly. It calls callLoop instead, which works
+// A gRPC handler runs in its own goroutine, and may not use the ledger directly. It calls runOnEventLoop instead, which works
 // in three steps:
 //
 //  1. It queues a function in the event loop's inbox.
@@ -19,27 +19,27 @@ import (
 //  3. It returns the result once all facts recorded so far are durable.
 //
 // The wait in step 3 ensures that a client never sees a state that a crash could undo. It applies to reads as well,
-// because only a log write proves that this coordinator still leads. Reads that accept stale data (see withAllowStale)
+// because only a log write proves that this coordinator still leads. Reads that accept stale data (see withStaleReadsAllowed)
 // skip it.
 
-// callLoop runs f in the event loop, as described above. It returns an error if the store fails.
-func callLoop[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
+// runOnEventLoop runs f in the event loop, as described above. It returns an error if the store fails.
+func runOnEventLoop[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
 	return enqueueAndAwait(ctx, l, l.enqueueForClient, f)
 }
 
-// callLoopAsLeader is like callLoop, but first checks that this coordinator leads. It is for calls that are not about a
+// runOnEventLoopAsLeader is like runOnEventLoop, but first checks that this coordinator leads. It is for calls that are not about a
 // particular job.
-func callLoopAsLeader[T any](ctx context.Context, c *Coordinator, f func(*leader) (T, error)) (none T, err error) {
+func runOnEventLoopAsLeader[T any](ctx context.Context, c *Coordinator, f func(*leader) (T, error)) (none T, err error) {
 	l, err := c.requireLeader(ctx)
 	if err != nil {
 		return none, err
 	}
-	return callLoop(ctx, l, func() (T, error) { return f(l) })
+	return runOnEventLoop(ctx, l, func() (T, error) { return f(l) })
 }
 
-// callLoopWithJob is like callLoop, but passes a job's state to f. It fails if the ledger doesn't know the job.
-func callLoopWithJob[T any](ctx context.Context, l *leader, id model.JobID, f func(*state.Job) (T, error)) (T, error) {
-	return callLoop(ctx, l, func() (none T, err error) {
+// runOnEventLoopWithJob is like runOnEventLoop, but passes a job's state to f. It fails if the ledger doesn't know the job.
+func runOnEventLoopWithJob[T any](ctx context.Context, l *leader, id model.JobID, f func(*state.Job) (T, error)) (T, error) {
+	return runOnEventLoop(ctx, l, func() (none T, err error) {
 		job := l.ledger.State().Job(id)
 		if job == nil {
 			return none, l.jobNotFoundError(id)
@@ -48,9 +48,9 @@ func callLoopWithJob[T any](ctx context.Context, l *leader, id model.JobID, f fu
 	})
 }
 
-// callLoopUnthrottled is like callLoop, but doesn't count toward maxQueuedCalls. Streams use it after they have been
+// runOnEventLoopUnthrottled is like runOnEventLoop, but doesn't count toward maxQueuedCalls. Streams use it after they have been
 // admitted.
-func callLoopUnthrottled[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
+func runOnEventLoopUnthrottled[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
 	return enqueueAndAwait(ctx, l, l.enqueue, f)
 }
 
@@ -65,14 +65,14 @@ func enqueueAndAwait[T any](ctx context.Context, l *leader, enqueue func(context
 	}
 
 	replied := make(chan struct{})
-	queueCtx, stop := withCancelOn(ctx, healthyCtx)
+	queueCtx, stop := withCancelWhenDone(ctx, healthyCtx)
 	defer stop()
 	err := enqueue(queueCtx, func() {
 		if healthyCtx.Err() != nil { // the call has already failed, so it must have no effect
 			return
 		}
 		value, callErr = f()
-		if allowsStale(ctx) {
+		if allowsStaleReads(ctx) {
 			close(replied)
 		} else {
 			l.dispatcher.WhenDurable(func() { close(replied) })
@@ -89,7 +89,7 @@ func enqueueAndAwait[T any](ctx context.Context, l *leader, enqueue func(context
 		apiErr := *api.AsError(context.Cause(healthyCtx))
 		// If the term has not ended, the facts that f has recorded may still become durable, so the call's effect
 		// is unknown.
-		mayTakeEffect := !errors.Is(context.Cause(healthyCtx), context.Cause(l.termCtx))
+		mayTakeEffect := !errors.Is(context.Cause(healthyCtx), context.Cause(l.leaderTermCtx))
 		if mayTakeEffect && !admission.IsReadOnlyCall(ctx) {
 			apiErr.Message += protocol.MayTakeEffect
 		}
@@ -99,9 +99,9 @@ func enqueueAndAwait[T any](ctx context.Context, l *leader, enqueue func(context
 	}
 }
 
-// callInAnyTerm runs f in the event loop and returns its result, whether or not this coordinator leads. It doesn't
+// runOnEventLoopInAnyRole runs f in the event loop and returns its result, whether or not this coordinator leads. It doesn't
 // wait for facts to become durable.
-func callInAnyTerm[T any](ctx context.Context, c *Coordinator, f func(*eventLoop) T) (none T, err error) {
+func runOnEventLoopInAnyRole[T any](ctx context.Context, c *Coordinator, f func(*eventLoop) T) (none T, err error) {
 	result := make(chan T, 1)
 	inbox := c.inbox
 	for {
@@ -118,16 +118,16 @@ func callInAnyTerm[T any](ctx context.Context, c *Coordinator, f func(*eventLoop
 	}
 }
 
-type allowStaleKey struct{}
+type allowStaleReadKey struct{}
 
-// withAllowStale returns the context for a read-only call. If allowed is true, the call may return stale data: it
+// withStaleReadsAllowed returns the context for a read-only call. If allowed is true, the call may return stale data: it
 // neither writes a log entry nor waits for one.
-func withAllowStale(ctx context.Context, allowed bool) context.Context {
-	return context.WithValue(ctx, allowStaleKey{}, allowed)
+func withStaleReadsAllowed(ctx context.Context, allowed bool) context.Context {
+	return context.WithValue(ctx, allowStaleReadKey{}, allowed)
 }
 
-func allowsStale(ctx context.Context) bool {
-	allowed, _ := ctx.Value(allowStaleKey{}).(bool)
+func allowsStaleReads(ctx context.Context) bool {
+	allowed, _ := ctx.Value(allowStaleReadKey{}).(bool)
 	return allowed
 }
 

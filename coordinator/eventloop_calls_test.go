@@ -14,12 +14,12 @@ import (
 // reached the log, so its outcome is unknown.
 func TestStoreOutage_DeposedLeaderWarnsCallMayTakeEffect(t *testing.T) {
 	l := &leader{dispatcher: &dispatch.Dispatcher{}}
-	l.termCtx, l.endTerm = context.WithCancelCause(t.Context())
-	l.healthyPeriod.Store(newHealthyPeriod(l.termCtx))
+	l.leaderTermCtx, l.endLeaderTerm = context.WithCancelCause(t.Context())
+	l.healthyPeriod.Store(newHealthyPeriod(l.leaderTermCtx))
 	owner := func(_ context.Context, call func()) error {
 		call()
-		l.setStallError(rpc.Errorf(api.Unavailable, "the store fails"))
-		l.endTerm(errDeposed)
+		l.setStoreOutageError(rpc.Errorf(api.Unavailable, "the store fails"))
+		l.endLeaderTerm(errDeposed)
 		return nil
 	}
 	_, err := enqueueAndAwait(t.Context(), l, owner, func() (bool, error) { return true, nil })

@@ -13,7 +13,7 @@ import (
 //  - enqueue gives up when its context or the leader's term ends. Workers' sessions use it.
 //  - enqueueForClient also limits each client to a fair share of the inbox.
 //  - enqueueUncancellable gives up only when the term ends.
-//  - enqueueInAnyTerm gives up only when the coordinator stops.
+//  - enqueueInAnyRole gives up only when the coordinator stops.
 
 // inboxCapacity is how many items may wait for the event loop. When the inbox is full, clients and workers wait
 // for room, and are admitted in the order in which they arrived.
@@ -25,10 +25,10 @@ const maxQueuedCalls = 64
 
 // inboxItem is a function for the event loop to call.
 type inboxItem struct {
-	// leader is the term in which the item was queued. The item is dropped if that term has ended. If leader is
+	// requiredLeader is the term in which the item was queued. The item is dropped if that term has ended. If leader is
 	// nil, the item runs in any term.
-	leader *leader
-	run    func()
+	requiredLeader *leader
+	run            func()
 	// caller is the caller whose share of queuedCallBudget this item uses. It is empty unless the item comes
 	// from enqueueForClient.
 	caller string
@@ -36,7 +36,7 @@ type inboxItem struct {
 
 // enqueue queues f to run in the event loop during this term.
 func (l *leader) enqueue(ctx context.Context, f func()) error {
-	return l.sendToInbox(ctx, inboxItem{leader: l, run: f})
+	return l.sendToInbox(ctx, inboxItem{requiredLeader: l, run: f})
 }
 
 // enqueueUncancellable is like enqueue, but ignores cancellation. It is for cleanup that must run even after the gRPC
@@ -53,7 +53,7 @@ func (l *leader) enqueueForClient(ctx context.Context, f func()) error {
 	if err := l.c.queuedCallBudget.Acquire(ctx, caller, 1); err != nil {
 		return err
 	}
-	err := l.sendToInbox(ctx, inboxItem{leader: l, run: f, caller: caller})
+	err := l.sendToInbox(ctx, inboxItem{requiredLeader: l, run: f, caller: caller})
 	if err != nil {
 		l.c.queuedCallBudget.Release(caller, 1)
 	}
@@ -64,15 +64,15 @@ func (l *leader) sendToInbox(ctx context.Context, item inboxItem) error {
 	select {
 	case l.c.inbox <- item:
 		return nil
-	case <-l.termCtx.Done():
-		return context.Cause(l.termCtx)
+	case <-l.leaderTermCtx.Done():
+		return context.Cause(l.leaderTermCtx)
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
 }
 
-// enqueueInAnyTerm queues f to run in the event loop, whether or not this coordinator leads.
-func (c *Coordinator) enqueueInAnyTerm(f func()) {
+// enqueueInAnyRole queues f to run in the event loop, whether or not this coordinator leads.
+func (c *Coordinator) enqueueInAnyRole(f func()) {
 	select {
 	case c.inbox <- inboxItem{run: f}:
 	case <-c.loopStopped:
@@ -90,7 +90,7 @@ func (loop *eventLoop) serveInbox(item inboxItem) {
 	}
 
 	for served := 1; ; served++ {
-		if item.leader == nil || item.leader == loop.leader {
+		if item.requiredLeader == nil || item.requiredLeader == loop.leader {
 			item.run()
 		}
 		if item.caller != "" {

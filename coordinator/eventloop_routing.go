@@ -15,22 +15,22 @@ type callRouting struct {
 	leader *leader // nil unless this coordinator leads
 	// rejectErr is the error that calls get if this coordinator doesn't lead. It is nil until the coordinator knows
 	// who leads.
-	rejectErr  error
-	superseded chan struct{} // closed when a newer routing is set
+	rejectErr      error
+	routingChanged chan struct{} // closed when a newer routing is set
 }
 
 // routeCalls sends future calls to l, or rejects them with the given error. If both are nil, calls wait.
 func (c *Coordinator) routeCalls(l *leader, rejectErr error) {
 	c.setHealth(leaderHealthService, l != nil)
-	previous := c.routing.Swap(&callRouting{leader: l, rejectErr: rejectErr, superseded: make(chan struct{})})
-	close(previous.superseded)
+	previous := c.callRouting.Swap(&callRouting{leader: l, rejectErr: rejectErr, routingChanged: make(chan struct{})})
+	close(previous.routingChanged)
 }
 
 // requireLeader returns the leader, or the error for calls if this coordinator doesn't lead. It waits
 // until the leader is known.
 func (c *Coordinator) requireLeader(ctx context.Context) (*leader, error) {
 	for {
-		routing := c.routing.Load()
+		routing := c.callRouting.Load()
 		if routing.leader != nil || routing.rejectErr != nil {
 			// Check the bans on every call: the caller may have connected before this coordinator learned of its ban.
 			caller, _ := identity.PeerFromContext(ctx)
@@ -41,7 +41,7 @@ func (c *Coordinator) requireLeader(ctx context.Context) (*leader, error) {
 		}
 
 		select {
-		case <-routing.superseded:
+		case <-routing.routingChanged:
 		case <-ctx.Done():
 			return nil, toClientError(context.Cause(ctx))
 		}

@@ -5,17 +5,17 @@ import (
 	"sync"
 )
 
-// serveUntilFirstReturns runs the parts of a stream's handler, each in its own goroutine. It returns as soon as one
+// runHandlersUntilOneReturns runs the parts of a stream's handler, each in its own goroutine. It returns as soon as one
 // part returns, or either context ends. The handler must then return too, because nothing else unblocks a part that
 // waits in Send or Recv.
 //
 // periodCtx limits how long the leader can serve the stream. For a worker's stream, that is the leader's term. For a
 // client's stream, it is the current healthyPeriod.
-func (l *leader) serveUntilFirstReturns(streamCtx, periodCtx context.Context, parts ...func(ctx context.Context) error) error {
+func (l *leader) runHandlersUntilOneReturns(streamCtx, periodCtx context.Context, parts ...func(ctx context.Context) error) error {
 	if periodCtx.Err() != nil {
 		return toClientError(context.Cause(periodCtx))
 	}
-	ctx, stop := withCancelOn(streamCtx, periodCtx)
+	ctx, stop := withCancelWhenDone(streamCtx, periodCtx)
 	defer stop()
 
 	ended := make(chan error, len(parts))
@@ -33,8 +33,8 @@ func (l *leader) serveUntilFirstReturns(streamCtx, periodCtx context.Context, pa
 	}
 }
 
-// withCancelOn returns a child of ctx that is also cancelled when other ends, and then has the same cause as other.
-func withCancelOn(ctx, other context.Context) (_ context.Context, stop func()) {
+// withCancelWhenDone returns a child of ctx that is also cancelled when other ends, and then has the same cause as other.
+func withCancelWhenDone(ctx, other context.Context) (_ context.Context, stop func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	detach := context.AfterFunc(other, func() { cancel(context.Cause(other)) })
 	return ctx, func() {

@@ -21,7 +21,7 @@ import (
 )
 
 func coordinatorMember(address string, term uint64, state gossip.State) gossip.Member {
-	return gossip.Member{Name: address, Incarnation: 1, Role: gossip.Coordinator, State: state, Term: term, GRPCAddresses: []string{address}}
+	return gossip.Member{Name: address, Incarnation: 1, Role: gossip.Coordinator, State: state, LeaderTerm: term, GRPCAddresses: []string{address}}
 }
 
 // unreachableStore is like gatedStore, but its reads fail too while the gate is closed.
@@ -109,7 +109,7 @@ func TestFailover_IdleLeaderStepsDownOnGossip(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		first.c.ObserveMember(*next.Load())
 		synctest.Wait()
-		if first.c.routing.Load().leader != nil {
+		if first.c.callRouting.Load().leader != nil {
 			t.Error("the first coordinator still leads")
 		}
 	})
@@ -139,7 +139,7 @@ func TestFailover_DuplicateAddressStopsFirstCoordinator(t *testing.T) {
 		defer second.close()
 		second.submitReadOnce("")
 		// Make the first coordinator write to the log, as any call would.
-		first.enqueueInAnyTerm(func() { first.loop.log.CheckForNewEntries() })
+		first.enqueueInAnyRole(func() { first.loop.durableLog.CheckForNewEntries() })
 		select {
 		case err := <-ended:
 			if err == nil || !strings.Contains(err.Error(), "--advertise") {

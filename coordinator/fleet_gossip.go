@@ -19,11 +19,11 @@ import (
 // ObserveMember passes gossip's current view of a member to the coordinator. Call it for every change, in order. It may
 // block.
 func (c *Coordinator) ObserveMember(m gossip.Member) {
-	c.enqueueInAnyTerm(func() { c.loop.handleMemberUpdate(m) })
+	c.enqueueInAnyRole(func() { c.loop.handleMemberUpdate(m) })
 }
 
 func (loop *eventLoop) handleMemberUpdate(m gossip.Member) {
-	loop.recordHandover(m)
+	loop.recordLeaderHandover(m)
 	isLatestProcess := m.Incarnation >= loop.gossipMembers[m.Name].Incarnation
 	switch {
 	case isLatestProcess && m.State == gossip.Unknown:
@@ -44,8 +44,8 @@ func (loop *eventLoop) handleMemberUpdate(m gossip.Member) {
 // handleGossip handles gossip's report about a member. For a worker, it passes the gossip state to the ledger. For a
 // coordinator that leads with a different store, it logs a warning.
 func (l *leader) handleGossip(m gossip.Member) {
-	if l.leadsAnotherLog(m) {
-		// Wait for the log to confirm that this coordinator still leads; see leadsAnotherLog.
+	if l.isLeaderOfOtherStore(m) {
+		// Wait for the log to confirm that this coordinator still leads; see isLeaderOfOtherStore.
 		l.dispatcher.WhenDurable(func() {
 			l.logger.Warn("another coordinator of this cluster uses a different store: jobs and workers are split between the two; "+
 				"stop one of them and restart its workers, or give both the same --store", "name", m.Name, "addresses", m.GRPCAddresses)
@@ -57,13 +57,13 @@ func (l *leader) handleGossip(m gossip.Member) {
 	}
 }
 
-// leadsAnotherLog reports whether a member is the leader of a different store. Usually the log names differ, but a
+// isLeaderOfOtherStore reports whether a member is the leader of a different store. Usually the log names differ, but a
 // copy of this store has the same log name. The leader of a copy is recognized by its term: in the same store, an
 // equal or higher term would have deposed this leader. So the answer is reliable only after the log has confirmed
 // that this coordinator still leads.
-func (l *leader) leadsAnotherLog(m gossip.Member) bool {
-	isLeader := isLiveCoordinator(m) && m.Term > 0
-	return isLeader && (m.LogName != l.logName || m.Term >= uint64(l.termFence.Term))
+func (l *leader) isLeaderOfOtherStore(m gossip.Member) bool {
+	isLeader := isLiveCoordinator(m) && m.LeaderTerm > 0
+	return isLeader && (m.LeaderLogName != l.logName || m.LeaderTerm >= uint64(l.leaderTermFence.Term))
 }
 
 // gossipStateToProto maps the gossip states of a member to the enum that the ledger uses.
@@ -79,7 +79,7 @@ var gossipStateToProto = map[gossip.State]pb.GossipState{
 func (l *leader) otherLeaderHint() string {
 	var addresses []string
 	for _, name := range slices.Sorted(maps.Keys(l.gossipMembers)) {
-		if m := l.gossipMembers[name]; l.leadsAnotherLog(m) {
+		if m := l.gossipMembers[name]; l.isLeaderOfOtherStore(m) {
 			addresses = append(addresses, m.GRPCAddresses...)
 		}
 	}

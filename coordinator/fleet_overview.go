@@ -41,15 +41,15 @@ const (
 	waitingJobDisplayDelay = 5 * time.Second
 )
 
-// usageHistory records how busy the cluster has been recently.
-type usageHistory struct {
+// slotUsageHistory records how busy the cluster has been recently.
+type slotUsageHistory struct {
 	samples                       []*pb.ClusterSample
 	measurementCount, busySlotSum int // sums for the next sample
 }
 
-// recordUsage adds the cluster's current load to the usage history. It passes no event to the ledger.
-func (l *leader) recordUsage() {
-	history := &l.usageHistory
+// recordSlotUsage adds the cluster's current load to the usage history. It passes no event to the ledger.
+func (l *leader) recordSlotUsage() {
+	history := &l.slotUsageHistory
 	usage := l.ledger.SlotUsage()
 	history.busySlotSum += usage.BusySlots
 	history.measurementCount++
@@ -67,7 +67,7 @@ func (l *leader) recordUsage() {
 		Slots:         uint32(usage.Slots),
 		BusySlots:     float32(history.busySlotSum) / measurementsPerSample,
 	})
-	*history = usageHistory{samples: samples[max(len(samples)-maxUsageSamples, 0):]}
+	*history = slotUsageHistory{samples: samples[max(len(samples)-maxUsageSamples, 0):]}
 }
 
 // buildOverview describes the cluster. The counts cover all jobs, but texts are included only for jobs that the caller
@@ -82,7 +82,7 @@ func (in *inspectCall) buildOverview() *pb.Overview {
 		WantedWorkers: uint32(wantedWorkers),
 		Slots:         uint32(usage.Slots),
 		BusySlots:     uint32(usage.BusySlots),
-		History:       slices.Clone(in.usageHistory.samples),
+		History:       slices.Clone(in.slotUsageHistory.samples),
 		MayOperate:    !usesTLS || caller.Has(identity.Operator),
 	}
 	for _, p := range in.ledger.Pools() {
@@ -94,7 +94,7 @@ func (in *inspectCall) buildOverview() *pb.Overview {
 	var failed, waiting, behind []*state.Job
 	for _, j := range in.ledger.State().Jobs {
 		switch {
-		case j.PublicState() == pb.JobState_JOB_STATE_FAILED && in.now.Sub(j.EndedAt) < failedJobDisplayPeriod:
+		case j.ClientVisibleState() == pb.JobState_JOB_STATE_FAILED && in.now.Sub(j.EndedAt) < failedJobDisplayPeriod:
 			failed = append(failed, j)
 		case j.Phase.HasEnded():
 			// Other ended jobs are not shown.
@@ -118,7 +118,7 @@ func (in *inspectCall) buildOverview() *pb.Overview {
 	items := slices.Concat(
 		in.certificateAttentionItems(),
 		in.jobAttentionItems(failed, in.formatFailure),
-		in.jobAttentionItems(behind, in.formatLag),
+		in.jobAttentionItems(behind, in.formatStreamLag),
 		in.workerAttentionItems(),
 		in.jobAttentionItems(waiting, in.formatWaitReasons),
 	)
@@ -136,7 +136,7 @@ func (in *inspectCall) streamLag(j *state.Job) (lag, target time.Duration) {
 	return stream.GetLag().AsDuration(), stream.GetTarget().AsDuration()
 }
 
-func (in *inspectCall) formatLag(j *state.Job) string {
+func (in *inspectCall) formatStreamLag(j *state.Job) string {
 	lag, target := in.streamLag(j)
 	return fmt.Sprintf("It is %v behind; its latency target is %v.", placement.RoundForDisplay(lag), target)
 }
@@ -161,10 +161,10 @@ func (in *inspectCall) jobAttentionItems(jobs []*state.Job, format func(*state.J
 
 		// The text may contain secrets. Finding them can require a read from the store, which the event loop must not
 		// wait for, so the item has a fallback text until then.
-		item := &pb.Attention{Job: in.jobIDs.format(j.ID), Title: wire.JobTitle(j), Text: "Its definition can't be read from the store."}
+		item := &pb.Attention{Job: in.idCodec.format(j.ID), Title: wire.JobTitle(j), Text: "Its definition can't be read from the store."}
 		text := format(j)
-		ref := newSpecRef(j)
-		in.runAfterLoop(func() {
+		ref := newJobSpecRef(j)
+		in.runAfterEventLoop(func() {
 			if secrets, err := in.loadSecrets(in.callCtx, ref); err == nil {
 				text, _ = secrets.Start(text, maxAttentionTextBytes)
 				item.Text, _, _ = strings.Cut(text, "\n")

@@ -31,7 +31,7 @@ func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) 
 
 	// A stale answer is acceptable: reports are not in the log, and the pool's next report gets a corrected
 	// answer.
-	return callLoop(withAllowStale(ctx, true), l, func() (*pb.ReportPoolResponse, error) {
+	return runOnEventLoop(withStaleReadsAllowed(ctx, true), l, func() (*pb.ReportPoolResponse, error) {
 		response := l.applyEvent(ledger.PoolReported{Pool: sanitizePoolReport(r.Pool), IsShuttingDown: r.Ends})
 		if response.Code == ledger.ResponseLimitReached {
 			return nil, rpc.Errorf(api.Full, "the cluster has %d pools, which is the limit; end one of them", ledger.MaxPools)

@@ -13,7 +13,7 @@ import (
 
 // ScalePool validates a new range for a pool, which receives the range in the answer to its next report.
 func (s *fleetService) ScalePool(ctx context.Context, r *pb.ScalePoolRequest) (*pb.ScalePoolResponse, error) {
-	return callLoopAsLeader(ctx, s.c, func(l *leader) (*pb.ScalePoolResponse, error) {
+	return runOnEventLoopAsLeader(ctx, s.c, func(l *leader) (*pb.ScalePoolResponse, error) {
 		p, err := choosePool(l.ledger.Pools(), r.GetPool())
 		if err != nil {
 			return nil, err

@@ -35,7 +35,7 @@ func (s *fleetService) ListWorkers(ctx context.Context, r *pb.ListWorkersRequest
 		return nil, err
 	}
 
-	return callLoop(withAllowStale(ctx, r.GetAllowStale()), l, func() (*pb.ListWorkersResponse, error) {
+	return runOnEventLoop(withStaleReadsAllowed(ctx, r.GetAllowStale()), l, func() (*pb.ListWorkersResponse, error) {
 		list := &pb.ListWorkersResponse{Pools: l.ledger.Pools()}
 		for _, v := range l.ledger.WorkerViewsIncludingDead(l.now) {
 			list.Workers = append(list.Workers, l.buildWorkerView(v))
@@ -108,7 +108,7 @@ func (s *fleetService) applyToWorkers(
 		return nil, err
 	}
 
-	return callLoopAsLeader(ctx, s.c, func(l *leader) (views []*pb.Worker, err error) {
+	return runOnEventLoopAsLeader(ctx, s.c, func(l *leader) (views []*pb.Worker, err error) {
 		ids, err := selectWorkers(selector, l.selectableWorkers())
 		if err != nil || len(ids) == 0 {
 			return nil, err

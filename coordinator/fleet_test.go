@@ -78,11 +78,11 @@ func TestListWorkers_CombinesSessionsAndGossip(t *testing.T) {
 }
 
 // If gossip knows another leader, the status of an unattached worker mentions that leader.
-func TestListWorkers_UnattachedReasonNamesOtherLeader(t *testing.T) {
+func TestListWorkers_UnattachedWorkerMentionsOtherLeader(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		w.c.ObserveMember(gossip.Member{Name: "never", Incarnation: 1, Role: gossip.Worker, State: gossip.Alive})
 		before := w.workers()["never"].GetReason()
-		other := gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, State: gossip.Alive, Term: 3, GRPCAddresses: []string{"10.0.0.9:7400"}}
+		other := gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, State: gossip.Alive, LeaderTerm: 3, GRPCAddresses: []string{"10.0.0.9:7400"}}
 		w.c.ObserveMember(other)
 		if why := w.workers()["never"].GetReason(); !strings.Contains(why, "10.0.0.9:7400") || !strings.Contains(why, "stop one") {
 			t.Errorf("got the reason %q, want it to name the other leader", why)

@@ -106,7 +106,7 @@ func (l *leader) handleWorkerChanged(id model.WorkerID) {
 
 	v.StateReason = info.explainState(v, l.now)
 	if v.State == pb.WorkerState_WORKER_STATE_DISK_PRESSURE {
-		if out := l.pendingMessageFor(id, v.Worker.Session); out != nil {
+		if out := l.getOrCreatePendingMessage(id, v.Worker.Session); out != nil {
 			out.Warning = "this worker is under disk pressure: " + v.StateReason
 		}
 	}
@@ -126,7 +126,7 @@ func formatEnum(value protoreflect.Enum) string { return cmp.Or(jobspec.ShortNam
 func (l *leader) buildWorkerView(v placement.WorkerView) *pb.Worker {
 	worker := wire.WorkerToProto(v, l.ledger.State().ClockSkew)
 	if info := l.workerInfos[v.Worker.ID]; info != nil {
-		worker.Version = info.attachInfo.version
+		worker.Version = info.attachInfo.workerVersion
 		worker.DataRoots = info.attachInfo.dataRoots
 		worker.Reason = info.explainState(v, l.now)
 	}

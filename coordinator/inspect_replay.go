@@ -30,10 +30,10 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 	}
 
 	var files sourceFiles
-	responseBytes, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (int, error) {
-		files = l.jobSourceFiles(sj)
+	responseBytes, err := runOnEventLoopWithJob(ctx, l, id, func(durableJob *state.Job) (int, error) {
+		files = l.jobSourceFiles(durableJob)
 		// Count the spec twice, because it is held both decoded and encoded.
-		return 2*(len(sj.EncodedSpec)+int(sj.SpecOverflow().GetObjectBytes())) + replayBatchMemoryBytes, nil
+		return 2*(len(durableJob.EncodedSpec)+int(durableJob.LargeSpecFieldsObject().GetObjectBytes())) + replayBatchMemoryBytes, nil
 	})
 	if err != nil {
 		return nil, err
@@ -44,17 +44,17 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 
 	wanted := r.GetRange()
 	if r.GetPlace() != nil {
-		wanted, err = files.placeToRange(ctx, r.GetPlace())
+		wanted, err = files.fileLocationToRange(ctx, r.GetPlace())
 		if err != nil {
 			return nil, err
 		}
 	}
 
 	var uploadsKept bool
-	batch, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (*workpb.GetBatchResponse, error) {
-		files = l.jobSourceFiles(sj)
-		uploadsKept = !sj.Phase.HasEnded() || sj.IsResumable || sj.CanRetryDeadLetters()
-		finder := &replayFinder{l: l, job: sj, jobName: l.jobIDs.format(id)}
+	batch, err := runOnEventLoopWithJob(ctx, l, id, func(durableJob *state.Job) (*workpb.GetBatchResponse, error) {
+		files = l.jobSourceFiles(durableJob)
+		uploadsKept = !durableJob.Phase.HasEnded() || durableJob.IsResumable || durableJob.CanRetryDeadLetters()
+		finder := &replayBatchFinder{l: l, job: durableJob, jobName: l.idCodec.format(id)}
 		return finder.findBatch(wanted)
 	})
 	if err != nil {
@@ -69,7 +69,7 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 	if !uploadsKept {
 		batch.Context.Uploads = nil
 	}
-	if lease := batch.GetLease(); files.lacksSplits(lease) {
+	if lease := batch.GetLease(); files.needsFileSplits(lease) {
 		lease.Splits, err = files.splitsInRange(ctx, lease.GetRange())
 	}
 	return batch, err
@@ -78,8 +78,8 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 // replayBatchMemoryBytes estimates the memory for a batch of maxReplayedFiles files, without its job's spec.
 const replayBatchMemoryBytes = 4 << 20
 
-// replayFinder finds the batch that a user wants to run locally. It runs on the event loop.
-type replayFinder struct {
+// replayBatchFinder finds the batch that a user wants to run locally. It runs on the event loop.
+type replayBatchFinder struct {
 	l       *leader
 	job     *state.Job
 	jobName string
@@ -87,7 +87,7 @@ type replayFinder struct {
 
 // findBatch returns the batch that covers the given range of a scanning stage. If the range is nil, it returns the
 // job's failed batch.
-func (r *replayFinder) findBatch(wanted *pb.Range) (*workpb.GetBatchResponse, error) {
+func (r *replayBatchFinder) findBatch(wanted *pb.Range) (*workpb.GetBatchResponse, error) {
 	lease, err := r.findLease(wanted)
 	if err != nil {
 		return nil, err
@@ -108,7 +108,7 @@ func (r *replayFinder) findBatch(wanted *pb.Range) (*workpb.GetBatchResponse, er
 }
 
 // findLease returns the lease of the batch to replay. The lease's splits may still have to be filled in.
-func (r *replayFinder) findLease(wanted *pb.Range) (*workpb.Lease, error) {
+func (r *replayBatchFinder) findLease(wanted *pb.Range) (*workpb.Lease, error) {
 	stage := max(int(wanted.GetStage()), 1)
 	from := model.Position(wanted.GetFrom())
 	to := model.Position(wanted.GetTo())
@@ -124,7 +124,7 @@ func (r *replayFinder) findLease(wanted *pb.Range) (*workpb.Lease, error) {
 	case len(r.job.StagePlan(stage).Reads) > 0:
 		return nil, rpc.Errorf(api.Conflict, "this batch of job %s also reads the outputs of other stages: it can be replayed only if it has failed, while the job is running or paused", r.jobName)
 	}
-	return r.buildSyntheticLease(model.Range{Job: r.job.ID, Stage: stage, From: from, To: to}), nil
+	return r.buildLeaseForLocalReplay(model.Range{Job: r.job.ID, Stage: stage, From: from, To: to}), nil
 }
 
 func noPlanError(job string) error {
@@ -133,7 +133,7 @@ func noPlanError(job string) error {
 
 // failedBatchLease returns the lease of the job's failed batch. In a running job, this is a batch that is currently
 // failing. In an ended job, it is the batch that made the job fail.
-func (r *replayFinder) failedBatchLease() (*workpb.Lease, error) {
+func (r *replayBatchFinder) failedBatchLease() (*workpb.Lease, error) {
 	if lease := r.l.ledger.FailedBatchLease(r.job.ID); lease != nil {
 		return lease, nil
 	}
@@ -153,7 +153,7 @@ func (r *replayFinder) failedBatchLease() (*workpb.Lease, error) {
 		return nil, rpc.Errorf(api.Conflict, "the batch that ended job %s read the output of stage %s: it can be replayed only while the job is running or paused", r.jobName, r.inputStageName(failure))
 	}
 
-	lease := r.buildSyntheticLease(failedRange)
+	lease := r.buildLeaseForLocalReplay(failedRange)
 	// Use the splits that the failure has recorded only if they cover the whole batch, and name their files.
 	var splitsSize int64
 	for _, split := range failure.Splits {
@@ -170,7 +170,7 @@ func (r *replayFinder) failedBatchLease() (*workpb.Lease, error) {
 
 // inputStageName returns the name of the stage that produced a failed batch's input. If there are several such stages,
 // it names the first.
-func (r *replayFinder) inputStageName(f *facts.JobFailure) string {
+func (r *replayBatchFinder) inputStageName(f *facts.JobFailure) string {
 	stage := int(f.Range.Stage)
 	if f.Kind != model.KindMerge {
 		if first := model.StageReads(r.job.Plan, stage)[0].Stages; len(first) > 0 {
@@ -180,8 +180,8 @@ func (r *replayFinder) inputStageName(f *facts.JobFailure) string {
 	return r.job.StagePlan(stage).Name
 }
 
-// buildSyntheticLease builds a synthetic lease for a range. The lease is never granted.
-func (r *replayFinder) buildSyntheticLease(inputRange model.Range) *workpb.Lease {
+// buildLeaseForLocalReplay builds a synthetic lease for a range. The lease is never granted.
+func (r *replayBatchFinder) buildLeaseForLocalReplay(inputRange model.Range) *workpb.Lease {
 	maxBad := r.job.BadRecordLimit()
 	deadLetterBudget := maxBad.Of(float64(inputRange.To - inputRange.From))
 	if maxBad.Share > 0 {

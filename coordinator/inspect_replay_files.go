@@ -31,19 +31,19 @@ type sourceFiles struct {
 	fragmentCount  int // the plan's original number of fragments
 }
 
-func (l *leader) jobSourceFiles(sj *state.Job) sourceFiles {
+func (l *leader) jobSourceFiles(job *state.Job) sourceFiles {
 	return sourceFiles{
 		fileListReader: l.c.fileListReader,
-		jobName:        l.jobIDs.format(sj.ID),
-		plan:           sj.Plan,
-		fragmentCount:  sj.FragmentCount,
+		jobName:        l.idCodec.format(job.ID),
+		plan:           job.Plan,
+		fragmentCount:  job.FragmentCount,
 	}
 }
 
 // fragmentsFrom yields the job's fragments, starting at the index first. It omits fragments that the plan no longer
 // holds. An error ends the sequence.
 func (s sourceFiles) fragmentsFrom(ctx context.Context, first int) iter.Seq2[*workpb.Fragment, error] {
-	if list := wire.FileListWithoutLayout(s.plan); list != nil {
+	if list := wire.FileListReference(s.plan); list != nil {
 		return s.fileListReader.From(ctx, list, int64(first))
 	}
 	return func(yield func(*workpb.Fragment, error) bool) {
@@ -55,9 +55,9 @@ func (s sourceFiles) fragmentsFrom(ctx context.Context, first int) iter.Seq2[*wo
 	}
 }
 
-// lacksSplits reports whether a lease scans source files, but doesn't yet list the parts of the files (its splits)
+// needsFileSplits reports whether a lease scans source files, but doesn't yet list the parts of the files (its splits)
 // to read.
-func (s sourceFiles) lacksSplits(lease *workpb.Lease) bool {
+func (s sourceFiles) needsFileSplits(lease *workpb.Lease) bool {
 	splits := lease.GetSplits()
 	stage := lease.GetRange().GetStage()
 	scans := stage > 0 && model.IsScanStage(s.plan.Stages[stage-1]) && lease.GetKind() != pb.LeaseKind_LEASE_KIND_MERGE
@@ -99,9 +99,9 @@ func (s sourceFiles) splitsInRange(ctx context.Context, at *pb.Range) (splits []
 	return nil, s.fileNotInPlanError()
 }
 
-// placeToRange converts a place within one file to a range of positions. The range refers to the first stage that scans
+// fileLocationToRange converts a place within one file to a range of positions. The range refers to the first stage that scans
 // the file. If the place has no end, the range extends to the end of the file.
-func (s sourceFiles) placeToRange(ctx context.Context, place *pb.Place) (*pb.Range, error) {
+func (s sourceFiles) fileLocationToRange(ctx context.Context, place *pb.Place) (*pb.Range, error) {
 	if s.plan == nil {
 		return nil, noPlanError(s.jobName)
 	}

@@ -17,7 +17,7 @@ import (
 
 // Inspect answers several questions about jobs and workers at once, so that a web page gets a consistent picture from
 // one call. It works in two phases. On the event loop, the build methods copy what they need from the ledger, and
-// return messages that are still incomplete. Each method registers the rest of its work with runAfterLoop, and Inspect
+// return messages that are still incomplete. Each method registers the rest of its work with runAfterEventLoop, and Inspect
 // then runs these steps in its own goroutine to mask secrets, truncate texts and fill in the messages.
 
 // Size limits for a response of Inspect.
@@ -37,15 +37,17 @@ type inspectService struct {
 // inspectCall is the state of one Inspect call.
 type inspectCall struct {
 	*leader
-	callCtx        context.Context
-	workers        []*pb.Worker
-	afterLoopSteps []func()
+	callCtx             context.Context
+	workers             []*pb.Worker
+	tasksAfterEventLoop []func()
 
 	certificateExpiresAt time.Time // zero without TLS
 }
 
-// runAfterLoop postpones work that is slow or reads the store, so that it doesn't block the event loop.
-func (in *inspectCall) runAfterLoop(f func()) { in.afterLoopSteps = append(in.afterLoopSteps, f) }
+// runAfterEventLoop postpones work that is slow or reads the store, so that it doesn't block the event loop.
+func (in *inspectCall) runAfterEventLoop(f func()) {
+	in.tasksAfterEventLoop = append(in.tasksAfterEventLoop, f)
+}
 
 // Inspect answers from the leader's memory, without waiting for the log.
 func (s *inspectService) Inspect(ctx context.Context, r *pb.InspectRequest) (*pb.InspectResponse, error) {
@@ -68,14 +70,14 @@ func (s *inspectService) Inspect(ctx context.Context, r *pb.InspectRequest) (*pb
 	if expires := s.c.config.CertificateExpiry; expires != nil {
 		in.certificateExpiresAt = expires()
 	}
-	response, err := callLoop(withAllowStale(ctx, true), l, func() (*pb.InspectResponse, error) {
+	response, err := runOnEventLoop(withStaleReadsAllowed(ctx, true), l, func() (*pb.InspectResponse, error) {
 		return in.buildResponse(r), nil
 	})
 	if err != nil {
 		return nil, err
 	}
 
-	for _, finish := range in.afterLoopSteps {
+	for _, finish := range in.tasksAfterEventLoop {
 		finish()
 	}
 	for _, filter := range r.GetWorkerLists() {
@@ -109,24 +111,24 @@ func (in *inspectCall) buildResponse(r *pb.InspectRequest) *pb.InspectResponse {
 // the job.
 func (in *inspectCall) buildJobDetail(name string) *pb.JobDetail {
 	detail := &pb.JobDetail{}
-	id, err := in.jobIDs.parse(name)
+	id, err := in.idCodec.parse(name)
 	ledgerView, known := in.ledger.JobView(id, in.now)
 	if err != nil || !known || !in.isCallerAllowed(in.callCtx, ledgerView.Job, actionView) {
 		return detail
 	}
 
 	detail.Changeable = in.isCallerAllowed(in.callCtx, ledgerView.Job, actionModify)
-	finishView, _ := in.prepareViewWithAdvice(id) // can't fail: the job exists
+	finishView, _ := in.prepareJobViewWithAdvice(id) // can't fail: the job exists
 	ledgerDetail := in.ledger.JobDetail(id, in.now)
 	leases := in.ledger.JobLeaseViews(id, maxInspectBatches, in.now)
 	batches := &pb.JobDetail{
 		Running: wire.RunningBatchesToProto(ledgerView.Plan, leases),
 		Waiting: wire.FormatWaitReasons(in.ledger.WaitReasons(id)),
 	}
-	ref := newSpecRef(ledgerView.Job)
-	fileList := wire.FileListWithoutLayout(ledgerView.Plan)
+	ref := newJobSpecRef(ledgerView.Job)
+	fileList := wire.FileListReference(ledgerView.Plan)
 
-	in.runAfterLoop(func() {
+	in.runAfterEventLoop(func() {
 		spec, err := in.readSpec(in.callCtx, ref)
 		if err != nil {
 			detail.Job = secretFreeJobView(finishView())
@@ -169,14 +171,14 @@ func (in *inspectCall) buildJobList(filter *pb.ListJobsRequest) *pb.ListJobsResp
 	list.Jobs = make([]*pb.Job, len(jobs))
 	for i, j := range jobs {
 		view := in.buildJobListView(in.callCtx, j)
-		ref := newSpecRef(j)
-		in.runAfterLoop(func() { list.Jobs[i] = in.buildJobRow(view, ref) })
+		ref := newJobSpecRef(j)
+		in.runAfterEventLoop(func() { list.Jobs[i] = in.buildJobRow(view, ref) })
 	}
 	return list
 }
 
 // buildJobRow returns a shortened view of a job, for display in a list.
-func (in *inspectCall) buildJobRow(job *pb.Job, ref specRef) *pb.Job {
+func (in *inspectCall) buildJobRow(job *pb.Job, ref jobSpecRef) *pb.Job {
 	secrets, err := in.loadSecrets(in.callCtx, ref)
 	if err != nil {
 		return secretFreeJobView(job)

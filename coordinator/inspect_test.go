@@ -211,7 +211,7 @@ func TestStaleRead_DoesNotConsumeResultOrWriteLog(t *testing.T) {
 
 // A reader gets pieces only if it asks for them. A secret can't be found in them, so a page gets them only from a job
 // without secrets.
-func TestReadResult_RowGroupsNeedOptInAndNoSecrets(t *testing.T) {
+func TestReadResult_ParquetRowGroupsNeedOptInAndNoSecrets(t *testing.T) {
 	for _, env := range []map[string]string{nil, {"K": "open-sesame"}} {
 		withCoordinator(t, Config{}, func(w *testCoordinator) {
 			s := newSpec()

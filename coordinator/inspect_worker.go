@@ -13,7 +13,7 @@ import (
 
 // This file builds the details of one worker for Inspect. A worker runs the batches of many users, so each job is
 // included only if the caller may view it, and its texts are masked with that job's secrets. Loading secrets may read
-// the store, so the methods here return incomplete messages on the event loop, and fill them in through runAfterLoop.
+// the store, so the methods here return incomplete messages on the event loop, and fill them in through runAfterEventLoop.
 
 // buildWorkerDetail returns the details of a worker, with only the jobs that the caller may read. The result is empty
 // if the worker is not among the given ones.
@@ -26,7 +26,7 @@ func (in *inspectCall) buildWorkerDetail(name string, all []placement.WorkerView
 
 	detail := &pb.WorkerDetail{}
 	worker := in.buildWorkerView(all[i])
-	in.runAfterLoop(func() {
+	in.runAfterEventLoop(func() {
 		worker.Processors = nil
 		detail.Worker, _ = mask.Excerpt(nil, worker, maxInspectSectionBytes)
 	})
@@ -39,7 +39,7 @@ func (in *inspectCall) buildWorkerDetail(name string, all []placement.WorkerView
 	}
 	for _, job := range in.ledger.JobsExcludingHost(all[i].Host) {
 		if in.mayViewJob(job) && len(detail.ExcludedFrom) < maxInspectRows {
-			detail.ExcludedFrom = append(detail.ExcludedFrom, in.jobIDs.format(job))
+			detail.ExcludedFrom = append(detail.ExcludedFrom, in.idCodec.format(job))
 		}
 	}
 	return detail
@@ -58,9 +58,9 @@ func (in *inspectCall) addWorkerBatches(detail *pb.WorkerDetail, leases []placem
 		j := in.ledger.State().Job(lease.Range.Job)
 		onlyLease := []placement.LeaseView{lease}
 		running := wire.RunningBatchesToProto(j.Plan, onlyLease)
-		fileList := wire.FileListWithoutLayout(j.Plan)
-		ref := newSpecRef(j)
-		jobName := in.jobIDs.format(j.ID)
+		fileList := wire.FileListReference(j.Plan)
+		ref := newJobSpecRef(j)
+		jobName := in.idCodec.format(j.ID)
 
 		steps = append(steps, func(namesCtx context.Context) {
 			secrets, err := in.loadSecrets(in.callCtx, ref)
@@ -75,7 +75,7 @@ func (in *inspectCall) addWorkerBatches(detail *pb.WorkerDetail, leases []placem
 		})
 	}
 
-	in.runAfterLoop(func() {
+	in.runAfterEventLoop(func() {
 		// All leases share one time limit for reading the names of their files.
 		namesCtx, cancel := context.WithTimeout(in.callCtx, metadataReadTimeout)
 		defer cancel()
@@ -90,11 +90,11 @@ func (in *inspectCall) buildWorkerFailure(attempt placement.FailedAttempt) *pb.W
 	ledgerState := in.ledger.State()
 	failure := &pb.WorkerFailure{
 		Time:  wire.TimeToProto(attempt.FailedAt.Add(ledgerState.ClockSkew)),
-		Job:   in.jobIDs.format(attempt.Job),
+		Job:   in.idCodec.format(attempt.Job),
 		Class: attempt.Class,
 	}
-	ref := newSpecRef(ledgerState.Job(attempt.Job))
-	in.runAfterLoop(func() {
+	ref := newJobSpecRef(ledgerState.Job(attempt.Job))
+	in.runAfterEventLoop(func() {
 		if secrets, err := in.loadSecrets(in.callCtx, ref); err == nil {
 			failure.Message, _ = secrets.Start(attempt.Message, maxAttentionTextBytes)
 		}

@@ -39,13 +39,13 @@ func (s *jobService) ListBookmarks(ctx context.Context, r *pb.ListBookmarksReque
 		return nil, bookmarkAPIError("", err)
 	}
 	all = slices.DeleteFunc(all, func(b bookmark.Summary) bool {
-		return b.Id <= lastID || !s.c.config.Access.allows(ctx, bookmarkOwnership(b.State), actionView)
+		return b.Id <= lastID || !s.c.config.JobAccess.allows(ctx, bookmarkOwnership(b.State), actionView)
 	})
 
 	page := &pb.ListBookmarksResponse{}
 	if pageSize := min(int(cmp.Or(r.GetPageSize(), bookmarksPerPage)), bookmarksPerPage); len(all) > pageSize {
 		all = all[:pageSize]
-		page.NextPageToken = bookmarkPageTokens.tokenAfter(all[pageSize-1].Id)
+		page.NextPageToken = bookmarkPageTokens.nextPageToken(all[pageSize-1].Id)
 	}
 	for _, b := range all {
 		page.Bookmarks = append(page.Bookmarks, b.Public())
@@ -63,7 +63,7 @@ func (s *jobService) RemoveBookmark(ctx context.Context, r *pb.RemoveBookmarkReq
 		return nil, err
 	}
 
-	_, err = callLoop(ctx, l, func() (any, error) { return nil, l.removeJobsKeptForBookmark(r.GetId()) })
+	_, err = runOnEventLoop(ctx, l, func() (any, error) { return nil, l.removeEndedJobsOfBookmark(r.GetId()) })
 	if err != nil {
 		return nil, err
 	}
@@ -71,17 +71,17 @@ func (s *jobService) RemoveBookmark(ctx context.Context, r *pb.RemoveBookmarkReq
 	return &pb.RemoveBookmarkResponse{}, bookmarkAPIError(r.GetId(), bookmark.Remove(ctx, s.c.config.Store, r.GetId()))
 }
 
-// removeJobsKeptForBookmark removes the ended jobs that are kept for a bookmark. It fails if a live job uses the
+// removeEndedJobsOfBookmark removes the ended jobs that are kept for a bookmark. It fails if a live job uses the
 // bookmark.
-func (l *leader) removeJobsKeptForBookmark(id string) error {
+func (l *leader) removeEndedJobsOfBookmark(id string) error {
 	var kept []model.JobID
-	for _, sj := range l.ledger.State().Jobs {
+	for _, durableJob := range l.ledger.State().Jobs {
 		switch {
-		case sj.Plan.GetBookmark().GetMarker().GetId() != id: // unrelated to this bookmark
-		case !sj.Phase.HasEnded():
-			return rpc.Refusal(api.Conflict, note.BookmarkBusy.New("job", l.jobIDs.format(sj.ID)))
-		case sj.IsRetainedForBookmark():
-			kept = append(kept, sj.ID)
+		case durableJob.Plan.GetBookmark().GetMarker().GetId() != id: // unrelated to this bookmark
+		case !durableJob.Phase.HasEnded():
+			return rpc.Refusal(api.Conflict, note.BookmarkBusy.New("job", l.idCodec.format(durableJob.ID)))
+		case durableJob.RetainsIncrementalDeadLetters():
+			kept = append(kept, durableJob.ID)
 		}
 	}
 
@@ -91,18 +91,18 @@ func (l *leader) removeJobsKeptForBookmark(id string) error {
 	return nil
 }
 
-// applyAndReleaseBookmark is like applyJobEvent, for an event that deletes a job's dead letters. If the job is done,
+// applyEventAndReleaseBookmark is like applyJobEvent, for an event that deletes a job's dead letters. If the job is done,
 // its bookmark may be waiting for a retry of those records, so the bookmark is released afterwards.
-func (s *jobService) applyAndReleaseBookmark(ctx context.Context, name string, newEvent func(model.JobID) ledger.Event) error {
+func (s *jobService) applyEventAndReleaseBookmark(ctx context.Context, name string, newEvent func(model.JobID) ledger.Event) error {
 	l, id, err := s.c.resolveAndAuthorizeJob(ctx, name, actionModify)
 	if err != nil {
 		return err
 	}
-	draft, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (*workpb.BookmarkDraft, error) {
-		if sj.Phase != state.PhaseDone {
+	draft, err := runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) (*workpb.BookmarkDraft, error) {
+		if job.Phase != state.PhaseDone {
 			return nil, nil
 		}
-		return sj.Plan.GetBookmark(), nil
+		return job.Plan.GetBookmark(), nil
 	})
 	if err != nil {
 		return err
@@ -115,7 +115,7 @@ func (s *jobService) applyAndReleaseBookmark(ctx context.Context, name string, n
 		return nil
 	}
 	bookmarkID := draft.GetMarker().GetId()
-	return bookmarkAPIError(bookmarkID, bookmark.Release(ctx, s.c.config.Store, bookmarkID, l.jobIDs.format(id)))
+	return bookmarkAPIError(bookmarkID, bookmark.Release(ctx, s.c.config.Store, bookmarkID, l.idCodec.format(id)))
 }
 
 func bookmarkOwnership(s *bookmarkpb.State) ownership {
@@ -139,16 +139,16 @@ func (c *Coordinator) authorizeBookmark(ctx context.Context, id string, action j
 		return errNotFound
 	}
 
-	if !c.config.Access.allows(ctx, bookmarkOwnership(stored), action) {
-		return rpc.Errorf(api.Forbidden, "the bookmark %s is another user's, or is damaged: ask an operator (the coordinator's --access is %s)", id, c.config.Access)
+	if !c.config.JobAccess.allows(ctx, bookmarkOwnership(stored), action) {
+		return rpc.Errorf(api.Forbidden, "the bookmark %s is another user's, or is damaged: ask an operator (the coordinator's --access is %s)", id, c.config.JobAccess)
 	}
 	return nil
 }
 
-// leaseCoversBookmark reports whether a lease of a running job allows an operation on one of a bookmark's objects. It
+// leaseAllowsBookmarkAccess reports whether a lease of a running job allows an operation on one of a bookmark's objects. It
 // doesn't check who owns the bookmark; checkBookmarkOwner does. A planning lease may access all bookmarks of the
 // job's owner, because the bookmark's ID is unknown until the planner has read it from the output.
-func leaseCoversBookmark(job *state.Job, stage int, op remote.Op, object string) bool {
+func leaseAllowsBookmarkAccess(job *state.Job, stage int, op remote.Op, object string) bool {
 	isRead := op == remote.Read || op == remote.List
 	switch {
 	case job.PlanOnly:

@@ -36,52 +36,52 @@ func (s *jobService) ConfirmResult(ctx context.Context, r *pb.ConfirmResultReque
 		return nil, err
 	}
 
-	commit, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (*pendingBookmarkCommit, error) {
-		return prepareBookmarkCommit(sj, r)
+	commit, err := runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) (*pendingBookmarkCommit, error) {
+		return prepareBookmarkCommit(job, r)
 	})
 	if err != nil {
 		return nil, err
 	}
-	commit.result.Changes, err = s.c.readBookmarkChanges(ctx, commit.changeOutputs)
+	commit.result.Changes, err = s.c.readBookmarkChanges(ctx, commit.bookmarkChangeOutputs)
 	if err != nil {
 		return nil, err
 	}
 
-	err = bookmark.Confirm(ctx, s.c.config.Store, commit.draft, commit.result)
-	return &pb.ConfirmResultResponse{}, bookmarkAPIError(commit.draft.GetMarker().GetId(), err)
+	err = bookmark.Confirm(ctx, s.c.config.Store, commit.bookmarkDraft, commit.result)
+	return &pb.ConfirmResultResponse{}, bookmarkAPIError(commit.bookmarkDraft.GetMarker().GetId(), err)
 }
 
 // pendingBookmarkCommit is a commit to a bookmark that waits until the job's client calls ConfirmResult.
 type pendingBookmarkCommit struct {
-	draft         *workpb.BookmarkDraft
-	result        bookmark.Result
-	changeOutputs []*workpb.Output
+	bookmarkDraft         *workpb.BookmarkDraft
+	result                bookmark.Result
+	bookmarkChangeOutputs []*workpb.Output
 }
 
 // prepareBookmarkCommit checks that the request may confirm the job, and collects what the commit needs from the
 // ledger. It runs on the event loop.
-func prepareBookmarkCommit(sj *state.Job, r *pb.ConfirmResultRequest) (*pendingBookmarkCommit, error) {
-	draft := sj.Plan.GetBookmark()
-	user := sj.Settings.User
+func prepareBookmarkCommit(job *state.Job, r *pb.ConfirmResultRequest) (*pendingBookmarkCommit, error) {
+	draft := job.Plan.GetBookmark()
+	user := job.Settings.User
 	switch {
-	case !sj.IsIncremental() || wire.HasExternalOutput(sj.EncodedSpec):
+	case !job.IsIncremental() || wire.HasExternalOutput(job.EncodedSpec):
 		return nil, rpc.Errorf(api.Invalid, "job %s needs no confirmation: only an incremental job without a sink does", r.GetId())
-	case sj.Phase != state.PhaseDone || draft.GetMarker().GetTag() != r.GetCommit():
+	case job.Phase != state.PhaseDone || draft.GetMarker().GetTag() != r.GetCommit():
 		return nil, rpc.Errorf(api.Conflict, "job %s is not done, or was retried since you read it: read its result again", r.GetId())
 	// The draft comes from a worker, so check that it names the bookmark that the job's owner asked for.
 	case draft.GetOwner() != user,
-		draft.GetMarker().GetId() != bookmark.NamedID(user, wire.DecodeSpec(sj.EncodedSpec).GetBookmark()):
+		draft.GetMarker().GetId() != bookmark.NamedID(user, wire.DecodeSpec(job.EncodedSpec).GetBookmark()):
 		return nil, rpc.Errorf(api.Forbidden, "a worker has planned job %s with another bookmark: tell an operator", r.GetId())
 	}
 
 	commit := &pendingBookmarkCommit{
-		draft:  draft,
-		result: bookmark.Result{Receipt: r.GetReceipt(), LeftOut: sj.BookmarkOmissions()},
+		bookmarkDraft: draft,
+		result:        bookmark.Result{Receipt: r.GetReceipt(), LeftOut: job.OmittedRecordsForBookmark()},
 	}
-	for index, stage := range sj.Stages[:sj.ResultStageIndex()] {
+	for index, stage := range job.Stages[:job.ResultStageIndex()] {
 		for _, span := range stage.DoneRanges.List {
-			if sj.KeepsOutputsForClient(index) && span.Value != nil {
-				commit.changeOutputs = append(commit.changeOutputs, span.Value)
+			if job.KeepsOutputsForClient(index) && span.Value != nil {
+				commit.bookmarkChangeOutputs = append(commit.bookmarkChangeOutputs, span.Value)
 			}
 		}
 	}

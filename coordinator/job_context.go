@@ -23,10 +23,10 @@ import (
 
 // jobCache caches the messages that a job's leases need. It can be dropped at any time.
 type jobCache struct {
-	requiredFacts uint64 // the job's RequiredFacts when the other fields were decoded
-	spec          *pb.JobSpec
-	uploads       []*pb.Upload
-	plan          *workpb.Plan
+	jobVersion uint64 // the job's RequiredFacts when the other fields were decoded
+	spec       *pb.JobSpec
+	uploads    []*pb.Upload
+	plan       *workpb.Plan
 	// contextsByStage caches the result of cachedStageContext for each stage of plan.
 	contextsByStage map[int]*workpb.JobContext
 	loggedWarnings  map[workerWarningKey]bool // the warnings that were logged
@@ -39,21 +39,21 @@ const maxPreEncodedContextBytes = 4 << 10
 
 // cachedStageContext returns a stage's context for sending to workers, and caches it. A small context is returned
 // pre-encoded, so only its fields Job, Digest and TraceParent can be read.
-func (j *jobEntry) cachedStageContext(stage int, sj, replaced *state.Job) *workpb.JobContext {
+func (j *jobEntry) cachedStageContext(stage int, job, replaced *state.Job) *workpb.JobContext {
 	// Drop the cache if the job was retried or restarted, or has begun a new round.
-	if j.requiredFacts != sj.RequiredFacts {
-		j.jobCache = jobCache{requiredFacts: sj.RequiredFacts}
+	if j.jobVersion != job.FactCountAtLastReset {
+		j.jobCache = jobCache{jobVersion: job.FactCountAtLastReset}
 	}
 	// Drop the contexts if the job was planned or replanned.
-	if j.contextsByStage == nil || j.plan != sj.Plan {
-		j.plan = sj.Plan
+	if j.contextsByStage == nil || j.plan != job.Plan {
+		j.plan = job.Plan
 		j.contextsByStage = map[int]*workpb.JobContext{}
 	}
 	if c := j.contextsByStage[stage]; c != nil {
 		return c
 	}
 
-	c, body := j.buildStageContext(stage, sj, replaced)
+	c, body := j.buildStageContext(stage, job, replaced)
 	// Store the encoded body as unknown fields, which protobuf sends without encoding them again.
 	if len(body) <= maxPreEncodedContextBytes {
 		c = &workpb.JobContext{Job: c.Job, Digest: c.Digest, TraceParent: c.TraceParent}
@@ -65,71 +65,71 @@ func (j *jobEntry) cachedStageContext(stage int, sj, replaced *state.Job) *workp
 
 // buildStageContext builds the context of a stage. replaced is the job that this job replaces, or nil. The returned
 // body is the context's encoding without the fields Digest and TraceParent.
-func (j *jobEntry) buildStageContext(stage int, sj, replaced *state.Job) (c *workpb.JobContext, body []byte) {
+func (j *jobEntry) buildStageContext(stage int, job, replaced *state.Job) (c *workpb.JobContext, body []byte) {
 	if j.spec == nil {
-		j.spec = wire.DecodeSpec(sj.EncodedSpec)
+		j.spec = wire.DecodeSpec(job.EncodedSpec)
 	}
-	j.cacheUploads(sj)
+	j.cacheUploads(job)
 	isPlanning := stage == 0
 
 	c = &workpb.JobContext{
 		Job:            uint64(j.id),
 		JobId:          j.name,
-		User:           sj.Settings.User,
+		User:           job.Settings.User,
 		Spec:           j.spec,
-		Overflow:       sj.SpecOverflow(),
-		PlanOnly:       sj.PlanOnly,
+		Overflow:       job.LargeSpecFieldsObject(),
+		PlanOnly:       job.PlanOnly,
 		Uploads:        j.uploads,
-		RetryNumber:    sj.RetryNumber(),
-		RepairMode:     sj.OutputRepairMode(),
-		EarlierCommits: sj.OutputCommits,
+		RetryNumber:    job.RetryNumber(),
+		RepairMode:     job.OutputRepairMode(),
+		EarlierCommits: job.OutputCommits,
 	}
-	if retrySkipsCommittedFiles(sj, j.spec) {
+	if retrySkipsCommittedFiles(job, j.spec) {
 		c.Spec = specWithSkipExisting(j.spec)
 	}
-	if first := sj.Settings.WriterJob; first != 0 {
-		c.WriterId = j.jobIDs.format(model.JobID(first))
+	if first := job.Settings.WriterJob; first != 0 {
+		c.WriterId = j.idCodec.format(model.JobID(first))
 	}
 	// A retry that keeps finished batches must be planned with the limits of the first plan.
-	if limits := sj.Settings.PlannedLimits; limits != nil && (isPlanning || sj.StagePlan(stage).Replans) {
+	if limits := job.Settings.PlannedLimits; limits != nil && (isPlanning || job.StagePlan(stage).Replans) {
 		c.Spec = model.ShallowCopy(c.Spec)
 		c.Spec.Limits = limits
-		c.PlannedStepLimits = sj.Settings.PlannedStepLimits
+		c.PlannedStepLimits = job.Settings.PlannedStepLimits
 	}
 
 	// Add the planner's inputs, or the part of the plan that this stage runs.
-	if isPlanning || model.IsScanStage(sj.StagePlan(stage)) {
-		c.FileList = wire.FileListWithoutLayout(sj.Plan)
+	if isPlanning || model.IsScanStage(job.StagePlan(stage)) {
+		c.FileList = wire.FileListReference(job.Plan)
 	}
 	if isPlanning {
-		c.Plan = inheritedPlan(sj, replaced)
-		c.NoAsyncFunctions = sj.Settings.NoAsyncFunctions
-		c.Widenings = sj.TypeWideningFailure.GetWidenings()
-		c.Groups = slices.DeleteFunc(slices.Clone(sj.Settings.Groups), func(name string) bool { return !utf8.ValidString(name) })
+		c.Plan = planInheritedFromEarlierRun(job, replaced)
+		c.NoAsyncFunctions = job.Settings.NoAsyncFunctions
+		c.Widenings = job.FailureRequiringWiderTypes.GetWidenings()
+		c.Groups = slices.DeleteFunc(slices.Clone(job.Settings.Groups), func(name string) bool { return !utf8.ValidString(name) })
 		// A retry uses a file list only if the first plan did, so that the two plans can be compared.
-		c.MayUseFileList = sj.Plan == nil || sj.Plan.FileList != nil
+		c.MayUseFileList = job.Plan == nil || job.Plan.FileList != nil
 	} else {
-		c.Plan = wire.CopyPlanWithoutInputs(sj.Plan, nil)
-		c.Stage = sj.StagePlan(stage)
-		c.IsRetriable = c.Stage.GetCommits() && sj.CanRetryDeadLetters()
+		c.Plan = wire.CopyPlanWithoutInputs(job.Plan, nil)
+		c.Stage = job.StagePlan(stage)
+		c.IsRetriable = c.Stage.GetCommits() && job.CanRetryDeadLetters()
 	}
 
 	// Add what only some kinds of stage need.
 	if c.Stage.GetCommits() {
-		c.IsIncomplete = sj.IsResultIncomplete()
-		c.OmittedRecords = sj.BookmarkOmissions()
+		c.IsIncomplete = job.IsResultIncomplete()
+		c.OmittedRecords = job.OmittedRecordsForBookmark()
 	}
 	// If the bookmark records the values of earlier runs, stage 1 of a retried job checks the files that hold
 	// these values.
-	readsValues := stage == 1 && protocol.HasValues(sj.Plan.GetBookmark())
-	if (c.Stage.GetCommits() || readsValues) && sj.ReopenedAt != 0 {
-		c.SubmittedUnixNanos = int64(sj.SubmittedAt.Add(j.wallClockSkew))
+	readsValues := stage == 1 && protocol.HasValues(job.Plan.GetBookmark())
+	if (c.Stage.GetCommits() || readsValues) && job.LastRetriedAt != 0 {
+		c.SubmittedUnixNanos = int64(job.SubmittedAt.Add(j.wallClockSkew))
 	}
 	if step := model.RepeatStep(c.Stage); step != nil {
 		c.Stage = proto.CloneOf(c.Stage)
-		model.RepeatStep(c.Stage).Round = sj.CurrentRound(step)
+		model.RepeatStep(c.Stage).Round = job.CurrentIterationRound(step)
 	} else if c.GetStage().GetReplans() {
-		c.Plan.Stages = sj.Plan.Stages
+		c.Plan.Stages = job.Plan.Stages
 	}
 
 	body = model.MustMarshal(c)
@@ -139,9 +139,9 @@ func (j *jobEntry) buildStageContext(stage int, sj, replaced *state.Job) (c *wor
 	return c, body
 }
 
-// inheritedPlan returns the parts of earlier plans that a job's planner must keep, or nil. replaced is the job that
+// planInheritedFromEarlierRun returns the parts of earlier plans that a job's planner must keep, or nil. replaced is the job that
 // this job replaces, or nil.
-func inheritedPlan(sj, replaced *state.Job) (kept *workpb.Plan) {
+func planInheritedFromEarlierRun(job, replaced *state.Job) (kept *workpb.Plan) {
 	// Send the plan of the replaced job, so that the new job keeps its column types.
 	if replaced != nil && replaced.Plan != nil {
 		kept = wire.CopyPlanWithoutInputs(replaced.Plan, nil)
@@ -149,10 +149,10 @@ func inheritedPlan(sj, replaced *state.Job) (kept *workpb.Plan) {
 
 	// An earlier commit has changed the output folder. Send parts of the first plan, so that the retry still gets
 	// the same stages.
-	if len(sj.OutputCommits) > 0 {
-		kept = &workpb.Plan{FileEncoding: sj.Plan.GetFileEncoding(), Bookmark: sj.Plan.GetBookmark()}
+	if len(job.OutputCommits) > 0 {
+		kept = &workpb.Plan{FileEncoding: job.Plan.GetFileEncoding(), Bookmark: job.Plan.GetBookmark()}
 		// Keep the first plan's partitions too, because the topics may have changed since then.
-		if p := sj.Plan; len(p.GetPartitions()) > 0 {
+		if p := job.Plan; len(p.GetPartitions()) > 0 {
 			kept.Partitions = p.Partitions
 			kept.Format = p.Format
 			kept.Columns = p.Columns
@@ -160,17 +160,17 @@ func inheritedPlan(sj, replaced *state.Job) (kept *workpb.Plan) {
 	}
 
 	// Pin the snapshots of the tables, which may have changed since the first plan.
-	if pinned := slices.Concat(sj.Plan.GetSnapshots(), sj.PinnedTableSnapshots); len(pinned) > 0 {
+	if pinned := slices.Concat(job.Plan.GetSnapshots(), job.PinnedTableSnapshots); len(pinned) > 0 {
 		kept = cmp.Or(kept, &workpb.Plan{})
 		kept.Snapshots = pinned
-		kept.LakeSchema = sj.Plan.GetLakeSchema()
+		kept.LakeSchema = job.Plan.GetLakeSchema()
 	}
 	return kept
 }
 
 // cacheUploads decodes and caches the list of files that the job's client uploads.
-func (j *jobEntry) cacheUploads(sj *state.Job) {
-	if j.uploads == nil && len(sj.EncodedUploads) > 0 {
-		j.uploads = wire.DecodeUploads(sj.EncodedUploads)
+func (j *jobEntry) cacheUploads(job *state.Job) {
+	if j.uploads == nil && len(job.EncodedUploads) > 0 {
+		j.uploads = wire.DecodeUploads(job.EncodedUploads)
 	}
 }

@@ -21,16 +21,16 @@ import (
 type jobEntry struct {
 	id              model.JobID
 	name            string
-	jobIDs          jobIDCodec
+	idCodec         jobIDCodec
 	lastLoggedPhase state.Phase // the job's phase in the last log line about it
 	// wallClockSkew is how far the wall clock was ahead of the ledger's time when this leader first saw the job.
 	wallClockSkew model.Duration
 	trace         jobTrace
 	watchers      jobWatchers
 	subscribers   map[*jobSubscriber]struct{}
-	// sessionsWithData are the sessions of the workers that may hold data for this job (see session.knownJobs).
-	sessionsWithData []*session
-	logFlush         *jobLogFlush // nil unless the job has ended and a worker has yet to flush its log
+	// sessionsHoldingJobData are the sessions of the workers that may hold data for this job (see session.sentJobData).
+	sessionsHoldingJobData []*session
+	pendingWorkerLogFlush  *workerLogFlush // nil unless the job has ended and a worker has yet to flush its log
 	jobCache
 }
 
@@ -46,10 +46,10 @@ func (l *leader) lookUpJobEntry(id model.JobID) (*jobEntry, error) {
 // jobNotFoundError explains why the ledger doesn't know a job: it was either never submitted, or has been forgotten.
 func (l *leader) jobNotFoundError(id model.JobID) error {
 	if id > l.ledger.State().LastJobID {
-		return rpc.Errorf(api.NotFound, "there is no job %s: it was never submitted here", l.jobIDs.format(id))
+		return rpc.Errorf(api.NotFound, "there is no job %s: it was never submitted here", l.idCodec.format(id))
 	}
 	return rpc.Errorf(api.NotFound, "job %s and its result are not kept any more: it expired (--keep-for), it was removed, it has made room for other jobs, or %d newer jobs have ended (--keep-jobs)",
-		l.jobIDs.format(id), l.c.config.MaxEndedJobs)
+		l.idCodec.format(id), l.c.config.MaxEndedJobs)
 }
 
 // getOrCreateJobEntry returns the entry of a job, and creates it if necessary.
@@ -58,8 +58,8 @@ func (l *leader) getOrCreateJobEntry(id model.JobID) *jobEntry {
 	if j == nil {
 		j = &jobEntry{
 			id:            id,
-			name:          l.jobIDs.format(id),
-			jobIDs:        l.jobIDs,
+			name:          l.idCodec.format(id),
+			idCodec:       l.idCodec,
 			wallClockSkew: l.ledger.State().ClockSkew,
 			subscribers:   make(map[*jobSubscriber]struct{}),
 		}
@@ -74,8 +74,8 @@ func (l *leader) buildJobView(id model.JobID) (*pb.Job, error) {
 	if !ok {
 		return nil, l.jobNotFoundError(id)
 	}
-	view := wire.JobToProto(job, l.jobIDs.format(id))
-	l.addEarlierJobToView(view, job.Job)
+	view := wire.JobToProto(job, l.idCodec.format(id))
+	l.addContinuedJobToView(view, job.Job)
 
 	if reasons := l.ledger.UnschedulableReasons(id); reasons != nil {
 		view.Notes = append(view.Notes, note.Scheduling.New("detail", "No attached worker can run it: "+placement.FormatReasons(reasons)+"."))

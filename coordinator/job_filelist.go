@@ -23,21 +23,21 @@ import (
 // metadataReadTimeout is the timeout for reading the names in one message.
 const metadataReadTimeout = 5 * time.Second
 
-// prepareViewWithAdvice is like prepareViewWithFileNames, but the returned function also adds advice to the job's
+// prepareJobViewWithAdvice is like prepareJobViewWithFileNames, but the returned function also adds advice to the job's
 // failure. Computing the advice is too slow for the event loop, because it searches the job's queries, which may be
 // long or may have to be read from the store.
-func (l *leader) prepareViewWithAdvice(id model.JobID) (func() *pb.Job, error) {
-	finishView, err := l.prepareViewWithFileNames(id)
+func (l *leader) prepareJobViewWithAdvice(id model.JobID) (func() *pb.Job, error) {
+	finishView, err := l.prepareJobViewWithFileNames(id)
 	if err != nil {
 		return nil, err
 	}
-	ref := newSpecRef(l.ledger.State().Job(id))
+	ref := newJobSpecRef(l.ledger.State().Job(id))
 
 	return func() *pb.Job {
 		view := finishView()
 		if failure := view.Failure; failure != nil {
 			// Ignore the error: readSpec still returns the spec, without its large fields.
-			spec, _ := l.readSpec(l.termCtx, ref)
+			spec, _ := l.readSpec(l.leaderTermCtx, ref)
 			failure.Notes = note.Add(failure.Notes, advice.ForFailure(failure, spec)...)
 			if !l.c.config.InProcessWorker && view.State == pb.JobState_JOB_STATE_FAILED {
 				failure.Notes = note.Add(failure.Notes, advice.ForCluster(view, spec)...)
@@ -47,33 +47,33 @@ func (l *leader) prepareViewWithAdvice(id model.JobID) (func() *pb.Job, error) {
 	}, nil
 }
 
-// prepareViewWithFileNames returns a function that produces the current view of a job, with the names of the input
+// prepareJobViewWithFileNames returns a function that produces the current view of a job, with the names of the input
 // files of its slow batches or its failed batch. That function must run outside the event loop.
-func (l *leader) prepareViewWithFileNames(id model.JobID) (func() *pb.Job, error) {
+func (l *leader) prepareJobViewWithFileNames(id model.JobID) (func() *pb.Job, error) {
 	view, err := l.buildJobView(id)
 	if err != nil {
 		return nil, err
 	}
-	sj := l.ledger.State().Job(id)
+	job := l.ledger.State().Job(id)
 
-	if slow := view.GetStats().GetSlow(); len(slow) > 0 && sj.Plan.GetFileList() != nil {
+	if slow := view.GetStats().GetSlow(); len(slow) > 0 && job.Plan.GetFileList() != nil {
 		ledgerView, _ := l.ledger.JobView(id, l.now)
-		list := wire.FileListWithoutLayout(sj.Plan)
+		list := wire.FileListReference(job.Plan)
 		return func() *pb.Job {
-			l.c.addFileNamesToBatches(l.termCtx, slow, list, ledgerView.SlowLeases)
+			l.c.addFileNamesToBatches(l.leaderTermCtx, slow, list, ledgerView.SlowLeases)
 			return view
 		}, nil
 	}
 
-	failure := sj.Failure
-	firstAndLastSplit := wire.FailedFileListSplits(sj.Failure)
+	failure := job.Failure
+	firstAndLastSplit := wire.FailedBatchSplitsInFileList(job.Failure)
 	// If the failure has a detail from a worker, that detail already names the input.
 	if view.GetFailure() == nil || len(firstAndLastSplit) == 0 || failure.Detail != nil {
 		return func() *pb.Job { return view }, nil
 	}
-	list := wire.FileListWithoutLayout(sj.Plan)
+	list := wire.FileListReference(job.Plan)
 	return func() *pb.Job {
-		ctx, cancel := context.WithTimeout(l.termCtx, metadataReadTimeout)
+		ctx, cancel := context.WithTimeout(l.leaderTermCtx, metadataReadTimeout)
 		defer cancel()
 
 		var splits []*workpb.Split

@@ -163,7 +163,7 @@ func TestFileList_FailureMessageNamesFiles(t *testing.T) {
 
 // A later stage scans only a part of the file list. Its positions start at 0, but its splits and failures refer to
 // files by their numbers in the whole list. A new leader cuts the stage in the same way.
-func TestFileList_LaterScanReadsOnlyItsFiles(t *testing.T) {
+func TestFileList_LaterStageReadsOnlyItsOwnFiles(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net := store.NewMemory(), &fakeNetwork{}
 		w := newTestCoordinator(t, net, durableConfig(s, firstAddress))

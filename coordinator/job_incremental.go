@@ -29,15 +29,15 @@ func (l *leader) prepareIncrementalRetry(
 		return nil, nil
 	}
 
-	id, err := callLoop(ctx, l, func() (model.JobID, error) {
-		sj := l.ledger.State().FindJobToContinue(submission.Settings)
-		if sj == nil || l.ledger.State().SubmissionKey(submission.Settings.User, submission.Key) != nil {
+	id, err := runOnEventLoop(ctx, l, func() (model.JobID, error) {
+		job := l.ledger.State().FindResumableJobForBookmark(submission.Settings)
+		if job == nil || l.ledger.State().SubmissionKey(submission.Settings.User, submission.Key) != nil {
 			return 0, nil
 		}
-		if action, err := retries.Decide(retries.ByBookmark, nil, l.buildRetryInfo(sj)); action != retries.Continue {
+		if action, err := retries.Decide(retries.ByBookmark, nil, l.buildRetryInfo(job)); action != retries.Continue {
 			return 0, err
 		}
-		return sj.ID, nil
+		return job.ID, nil
 	})
 	if err != nil || id == 0 {
 		return nil, err
@@ -57,27 +57,27 @@ func (l *leader) prepareIncrementalRetry(
 	}
 
 	// Only wait for the earlier job's cleanup here. submitToLedger applies the retry.
-	return callWhenRetryReady(ctx, l, retry, func(*state.Job) (*preparedRetry, error) { return retry, nil })
+	return applyRetryAfterCleanup(ctx, l, retry, func(*state.Job) (*preparedRetry, error) { return retry, nil })
 }
 
-// isRetryUpToDate reports whether the job has stayed unchanged since the retry was prepared.
-func (l *leader) isRetryUpToDate(retry *preparedRetry) bool {
-	sj := l.ledger.State().Job(retry.Job)
-	return sj != nil && !retry.wasJobLive && sj.RequiredFacts == retry.requiredFacts
+// isPreparedRetryCurrent reports whether the job has stayed unchanged since the retry was prepared.
+func (l *leader) isPreparedRetryCurrent(retry *preparedRetry) bool {
+	job := l.ledger.State().Job(retry.Job)
+	return job != nil && !retry.wasJobUnfinished && job.FactCountAtLastReset == retry.jobVersion
 }
 
-// addEarlierJobToView describes in the view the earlier job that a job continues, if there is one.
-func (l *leader) addEarlierJobToView(view *pb.Job, sj *state.Job) {
-	id := model.JobID(sj.Settings.ContinuedJob)
+// addContinuedJobToView describes in the view the earlier job that a job continues, if there is one.
+func (l *leader) addContinuedJobToView(view *pb.Job, job *state.Job) {
+	id := model.JobID(job.Settings.ContinuedJob)
 	if id == 0 {
 		return
 	}
-	view.EarlierJob = l.jobIDs.format(id)
+	view.EarlierJob = l.idCodec.format(id)
 	view.Notes = append(view.Notes, note.ContinuedJob.New("job", view.EarlierJob))
 
 	switch earlier := l.ledger.State().Job(id); {
 	case earlier == nil: // forgotten
-	case earlier.IsResumable && view.Failure != nil && earlier.EndedAt == sj.EndedAt:
+	case earlier.IsResumable && view.Failure != nil && earlier.EndedAt == job.EndedAt:
 		view.Failure.Message = "job " + view.EarlierJob + ", which this run has continued, failed again: " + view.Failure.Message
 	case earlier.Phase == state.PhaseDone && earlier.HasBadRecords():
 		view.Notes = append(view.Notes, note.EarlierDeadLetters.New("job", view.EarlierJob))

@@ -19,7 +19,7 @@ func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.L
 	if err != nil {
 		return nil, err
 	}
-	return callLoop(withAllowStale(ctx, r.GetAllowStale()), l, func() (*pb.ListJobsResponse, error) {
+	return runOnEventLoop(withStaleReadsAllowed(ctx, r.GetAllowStale()), l, func() (*pb.ListJobsResponse, error) {
 		jobs, response, err := l.findJobsPage(ctx, r, maxJobsPerPage)
 		if err != nil {
 			return nil, err
@@ -62,7 +62,7 @@ func (l *leader) findJobsPage(ctx context.Context, r *pb.ListJobsRequest, maxPag
 		case len(page) < pageSize:
 			page = append(page, j)
 		case response.NextPageToken == "":
-			response.NextPageToken = jobPageTokens.tokenAfter(l.jobIDs.format(page[len(page)-1].ID))
+			response.NextPageToken = jobPageTokens.nextPageToken(l.idCodec.format(page[len(page)-1].ID))
 		}
 	}
 	return page, response, nil
@@ -78,7 +78,7 @@ func (l *leader) parseJobsPageToken(token string) (model.JobID, error) {
 	if err != nil {
 		return 0, err
 	}
-	id, err := l.jobIDs.parse(name)
+	id, err := l.idCodec.parse(name)
 	if err != nil {
 		return 0, errBadPageToken
 	}
@@ -91,7 +91,7 @@ func (l *leader) matchesFilters(ctx context.Context, j *state.Job, r *pb.ListJob
 	switch {
 	case r.GetLive() && j.Phase.HasEnded(), r.GetEnded() && !j.Phase.HasEnded():
 		return false
-	case r.GetState() != pb.JobState_JOB_STATE_UNSPECIFIED && r.GetState() != j.PublicState():
+	case r.GetState() != pb.JobState_JOB_STATE_UNSPECIFIED && r.GetState() != j.ClientVisibleState():
 		return false
 	case r.GetUser() != "" && r.GetUser() != j.Settings.User:
 		return false
@@ -107,7 +107,7 @@ func (l *leader) matchesFilters(ctx context.Context, j *state.Job, r *pb.ListJob
 // looks only at fields that the caller may see.
 func (l *leader) matchesSearch(ctx context.Context, j *state.Job, search string) bool {
 	contains := func(text string) bool { return strings.Contains(strings.ToLower(text), search) }
-	if contains(l.jobIDs.format(j.ID)) || contains(j.Settings.User) {
+	if contains(l.idCodec.format(j.ID)) || contains(j.Settings.User) {
 		return true
 	}
 	return contains(wire.JobTitle(j)) && l.isCallerAllowed(ctx, j, actionView)
@@ -116,7 +116,7 @@ func (l *leader) matchesSearch(ctx context.Context, j *state.Job, search string)
 // buildJobListView returns the caller's view of a job in a list.
 func (l *leader) buildJobListView(ctx context.Context, j *state.Job) *pb.Job {
 	v, _ := l.ledger.JobView(j.ID, l.now)
-	view := wire.JobToProto(v, l.jobIDs.format(j.ID))
+	view := wire.JobToProto(v, l.idCodec.format(j.ID))
 	if !l.isCallerAllowed(ctx, j, actionView) {
 		return publicJobView(view)
 	}

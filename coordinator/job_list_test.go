@@ -35,7 +35,7 @@ func TestListJobs_PagesSurviveArrivalsAndRemovals(t *testing.T) {
 	})
 }
 
-func TestListJobs_SkipsFromToken(t *testing.T) {
+func TestListJobs_SkipCountStartsAtPageToken(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		oldest, _, _ := w.submitKept(""), w.submitKept(""), w.submitKept("")
 		first := must.Get(w.client.Page(w.ctx, &pb.ListJobsRequest{PageSize: 1}))
@@ -46,10 +46,10 @@ func TestListJobs_SkipsFromToken(t *testing.T) {
 	})
 }
 
-func TestListJobs_RefusesForeignTokens(t *testing.T) {
+func TestListJobs_RefusesInvalidPageTokens(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		id := w.submitKept("").Id
-		for _, token := range []string{"?", id, jobPageTokens.tokenAfter(""), jobPageTokens.tokenAfter("aaaaa-1"), bookmarkPageTokens.tokenAfter(id)} {
+		for _, token := range []string{"?", id, jobPageTokens.nextPageToken(""), jobPageTokens.nextPageToken("aaaaa-1"), bookmarkPageTokens.nextPageToken(id)} {
 			request := &pb.ListJobsRequest{PageToken: token}
 			_, err := w.client.Page(w.ctx, request)
 			w.wantError("ListJobs with "+token, err, api.Invalid)

@@ -15,16 +15,16 @@ import (
 
 // handleJobChanged logs a job's new phase, and wakes its watchers and subscribers.
 func (l *leader) handleJobChanged(id model.JobID) {
-	sj := l.ledger.State().Job(id)
-	if sj == nil {
+	job := l.ledger.State().Job(id)
+	if job == nil {
 		return
 	}
 
 	j := l.getOrCreateJobEntry(id)
-	if sj.Phase != j.lastLoggedPhase && !sj.Phase.HasEnded() {
-		l.logger.Info("job "+formatEnum(pb.JobState(sj.Phase)), "job", j.name, "fragments", sj.FragmentCount)
+	if job.Phase != j.lastLoggedPhase && !job.Phase.HasEnded() {
+		l.logger.Info("job "+formatEnum(pb.JobState(job.Phase)), "job", j.name, "fragments", job.FragmentCount)
 	}
-	j.lastLoggedPhase = sj.Phase
+	j.lastLoggedPhase = job.Phase
 
 	for s := range j.subscribers {
 		trySignal(s.jobChanged)
@@ -38,8 +38,8 @@ func (l *leader) handleStageEnded(order ledger.AnnounceStageEnded) {
 	if j == nil {
 		return
 	}
-	for _, s := range j.sessionsWithData {
-		if message := l.pendingMessageFor(s.worker, s.id); message != nil {
+	for _, s := range j.sessionsHoldingJobData {
+		if message := l.getOrCreatePendingMessage(s.worker, s.id); message != nil {
 			message.EndedStages = append(message.EndedStages, &pb.Range{Job: uint64(order.Job), Stage: uint32(order.Stage)})
 		}
 	}
@@ -49,7 +49,7 @@ func (l *leader) handleStageEnded(order ledger.AnnounceStageEnded) {
 func (l *leader) handleJobEnded(order ledger.AnnounceJobEnded) {
 	l.housekeeper.handleCleanupOrder(order)
 	l.c.overflowReader.Forget(uint64(order.Job))
-	l.expectLogFlush(order.Job)
+	l.expectWorkerLogFlush(order.Job)
 	l.notifyWorkersOfJobEnd(order.Job)
 
 	view, err := l.buildJobView(order.Job)
@@ -71,7 +71,7 @@ func (l *leader) handleJobEnded(order ledger.AnnounceJobEnded) {
 // handleJobForgotten starts the deletion of a job's remaining objects, and drops the leader's state for the job.
 func (l *leader) handleJobForgotten(order ledger.AnnounceJobForgotten) {
 	l.housekeeper.handleCleanupOrder(order)
-	l.logger.Info("job forgotten", "job", l.jobIDs.format(order.Job))
+	l.logger.Info("job forgotten", "job", l.idCodec.format(order.Job))
 	l.jobOwners.Delete(order.Job)
 	l.jobSecrets.Delete(order.Job)
 
@@ -84,18 +84,18 @@ func (l *leader) handleJobForgotten(order ledger.AnnounceJobForgotten) {
 
 // trackJobInSession records that a session's worker holds data for a job. It returns the job's entry in the session.
 func (l *leader) trackJobInSession(s *session, id model.JobID) *sentJobData {
-	if sent := s.knownJobs[id]; sent != nil {
+	if sent := s.sentJobData[id]; sent != nil {
 		return sent
 	}
-	s.knownJobs[id] = &sentJobData{contextDigestsByStage: map[uint32]string{}}
+	s.sentJobData[id] = &sentJobData{contextDigestsByStage: map[uint32]string{}}
 
 	j := l.getOrCreateJobEntry(id)
 	// Remove ended sessions before the slice grows, because a long job can outlive many sessions.
-	if len(j.sessionsWithData) == cap(j.sessionsWithData) {
-		j.sessionsWithData = slices.DeleteFunc(j.sessionsWithData, func(s *session) bool { return l.sessions[s.worker] != s })
+	if len(j.sessionsHoldingJobData) == cap(j.sessionsHoldingJobData) {
+		j.sessionsHoldingJobData = slices.DeleteFunc(j.sessionsHoldingJobData, func(s *session) bool { return l.sessions[s.worker] != s })
 	}
-	j.sessionsWithData = append(j.sessionsWithData, s)
-	return s.knownJobs[id]
+	j.sessionsHoldingJobData = append(j.sessionsHoldingJobData, s)
+	return s.sentJobData[id]
 }
 
 // notifyWorkersOfJobEnd announces the end of a job to every worker that holds data for the job.
@@ -104,12 +104,12 @@ func (l *leader) notifyWorkersOfJobEnd(id model.JobID) {
 	if j == nil {
 		return
 	}
-	for _, s := range j.sessionsWithData {
+	for _, s := range j.sessionsHoldingJobData {
 		l.notifySessionOfJobEnd(s, id)
 	}
 	// Workers that keep files for a retry must be notified again when the job is forgotten.
-	if !keepsUncommittedFiles(l.ledger.State().Job(id)) {
-		j.sessionsWithData = nil
+	if !keepsUncommittedFilesForRetry(l.ledger.State().Job(id)) {
+		j.sessionsHoldingJobData = nil
 	}
 }
 
@@ -117,16 +117,16 @@ func (l *leader) notifyWorkersOfJobEnd(id model.JobID) {
 // If the job's uncommitted files are kept for a retry, the job is only reported as stopped, and the session keeps track
 // of it.
 func (l *leader) notifySessionOfJobEnd(s *session, id model.JobID) {
-	if _, known := s.knownJobs[id]; !known {
+	if _, known := s.sentJobData[id]; !known {
 		return
 	}
-	switch message := l.pendingMessageFor(s.worker, s.id); {
+	switch message := l.getOrCreatePendingMessage(s.worker, s.id); {
 	case message == nil:
-	case keepsUncommittedFiles(l.ledger.State().Job(id)):
-		s.knownJobs[id].isPartner = false
+	case keepsUncommittedFilesForRetry(l.ledger.State().Job(id)):
+		s.sentJobData[id].isShufflePartner = false
 		message.StoppedJobs = append(message.StoppedJobs, uint64(id))
 	default:
-		delete(s.knownJobs, id)
+		delete(s.sentJobData, id)
 		message.EndedJobs = append(message.EndedJobs, uint64(id))
 	}
 }

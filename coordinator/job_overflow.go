@@ -22,18 +22,18 @@ import (
 // storeLargeSpec writes the large fields of a new job into the store. The job waits for these fields as it would for an
 // upload, so a client that gets an error can repeat its submission.
 func (l *leader) storeLargeSpec(ctx context.Context, id model.JobID, encoded []byte) error {
-	_, err := l.writeOverflow(ctx, id, output.JobPrefix(uint64(id)), encoded)
+	_, err := l.storeOversizedMessage(ctx, id, output.JobPrefix(uint64(id)), encoded)
 	switch {
 	case isDiskFullError(err):
 		return errStoreFull
 	case err != nil:
-		return rpc.Errorf(api.Unavailable, "job %s could not be written to the store: %v; submit it again", l.jobIDs.format(id), err)
+		return rpc.Errorf(api.Unavailable, "job %s could not be written to the store: %v; submit it again", l.idCodec.format(id), err)
 	}
 	return nil
 }
 
-// writeOverflow writes an encoded message to the store, as an overflow object of a job.
-func (l *leader) writeOverflow(ctx context.Context, id model.JobID, prefix string, encoded []byte) (*workpb.OverflowObject, error) {
+// storeOversizedMessage writes an encoded message to the store, as an overflow object of a job.
+func (l *leader) storeOversizedMessage(ctx context.Context, id model.JobID, prefix string, encoded []byte) (*workpb.OverflowObject, error) {
 	stored, err := overflow.Write(ctx, l.c.config.Store, prefix, encoded)
 	// If the job was forgotten meanwhile, repeat its cleanup, which may have run before this object existed.
 	l.enqueueUncancellable(func() {
@@ -51,9 +51,9 @@ func (l *leader) offloadLargeFields(ctx context.Context, message *workpb.Session
 		// Keep the timeout short, because the responses to heartbeats wait behind this message.
 		ctx, cancel := context.WithTimeout(ctx, l.c.config.LeaseDuration/4)
 		defer cancel()
-		stored, err := l.writeOverflow(ctx, model.JobID(job), prefix, model.MustMarshal(fields))
+		stored, err := l.storeOversizedMessage(ctx, model.JobID(job), prefix, model.MustMarshal(fields))
 		if err != nil {
-			l.logger.Warn("a large message is sent whole, because it could not be stored", "job", l.jobIDs.format(model.JobID(job)), "error", err)
+			l.logger.Warn("a large message is sent whole, because it could not be stored", "job", l.idCodec.format(model.JobID(job)), "error", err)
 		}
 		return stored
 	}
@@ -63,7 +63,7 @@ func (l *leader) offloadLargeFields(ctx context.Context, message *workpb.Session
 			continue
 		}
 		if stored := tryStore(jobContext.GetJob(), output.JobPrefix(jobContext.GetJob()), jobContext); stored != nil {
-			message.JobContexts[i] = contextStub(jobContext, stored)
+			message.JobContexts[i] = stubForStoredJobContext(jobContext, stored)
 		}
 	}
 
@@ -83,10 +83,10 @@ func (l *leader) offloadLargeFields(ctx context.Context, message *workpb.Session
 	}
 }
 
-// contextStub returns the message that replaces a stored job context. It keeps the fields that a worker needs in order
+// stubForStoredJobContext returns the message that replaces a stored job context. It keeps the fields that a worker needs in order
 // to find the stored context, to spare the idle processes that the job might reuse, to recognize a stream during a
 // drain, and to clean up after the job.
-func contextStub(c *workpb.JobContext, stored *workpb.OverflowObject) *workpb.JobContext {
+func stubForStoredJobContext(c *workpb.JobContext, stored *workpb.OverflowObject) *workpb.JobContext {
 	spec := c.GetSpec()
 	return &workpb.JobContext{
 		Digest:      c.GetDigest(),

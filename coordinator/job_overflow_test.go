@@ -49,12 +49,12 @@ func largeSpec() *pb.JobSpec {
 
 // The function shorten must read the fields of a large context. The fields of a pre-encoded context can't be read,
 // so a large context must never be pre-encoded.
-func TestOverflow_LargeContextIsNotPreEncoded(t *testing.T) {
+func TestOversizedMessage_JobContextIsNotPreEncoded(t *testing.T) {
 	for _, limit := range []int{maxPreEncodedContextBytes, overflow.InlineBytes} {
 		// Try a range of sizes below the limit, because the digest and other fields add to the size.
 		for size := limit - 200; size <= limit; size += 20 {
-			sj := &state.Job{Settings: &facts.JobSettings{}, EncodedSpec: model.MustMarshal(&pb.JobSpec{Name: strings.Repeat("n", size)})}
-			c := (&jobEntry{id: 1, name: "j"}).cachedStageContext(0, sj, nil)
+			job := &state.Job{Settings: &facts.JobSettings{}, EncodedSpec: model.MustMarshal(&pb.JobSpec{Name: strings.Repeat("n", size)})}
+			c := (&jobEntry{id: 1, name: "j"}).cachedStageContext(0, job, nil)
 			if proto.Size(c) > overflow.InlineBytes && c.GetSpec() == nil {
 				t.Fatalf("a context of %d bytes is encoded: keep maxEncodedContext well below overflow.InlineBytes", proto.Size(c))
 			}
@@ -62,7 +62,7 @@ func TestOverflow_LargeContextIsNotPreEncoded(t *testing.T) {
 	}
 }
 
-func TestOverflow_LargeSpecGoesToStore(t *testing.T) {
+func TestOversizedMessage_SpecGoesToStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net := store.NewMemory(), &fakeNetwork{}
 		w := newTestCoordinator(t, net, durableConfig(s, firstAddress))
@@ -110,7 +110,7 @@ func TestOverflow_LargeSpecGoesToStore(t *testing.T) {
 	})
 }
 
-func TestOverflow_ResubmissionRecoversFromStoreFailure(t *testing.T) {
+func TestOversizedMessage_ResubmissionRecoversFromStoreFailure(t *testing.T) {
 	s := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{Fail: 1})
 	withCoordinator(t, Config{Store: s}, func(w *testCoordinator) {
 		_, err := w.client.Submit(w.ctx, largeSpec(), "k")
@@ -128,7 +128,7 @@ func TestOverflow_ResubmissionRecoversFromStoreFailure(t *testing.T) {
 	})
 }
 
-func TestOverflow_LongUploadListGoesToStore(t *testing.T) {
+func TestOversizedMessage_UploadListGoesToStore(t *testing.T) {
 	files := writeUploadFiles(t, "first", "second")
 	files = append(files, slices.Repeat(files[2:], 2_000)...)
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
@@ -144,7 +144,7 @@ func TestOverflow_LongUploadListGoesToStore(t *testing.T) {
 }
 
 // The inputs of a large lease go into the store. While the store is failing, they stay in the lease.
-func TestOverflow_LargeLeaseInputsGoToStore(t *testing.T) {
+func TestOversizedMessage_LeaseInputsGoToStore(t *testing.T) {
 	const batches = 12
 	content := func(i int64) string { return strings.Repeat(fmt.Sprint(i%10), 50<<10) }
 	for name, stored := range map[string]bool{"working": true, "failing": false} {

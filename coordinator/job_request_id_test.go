@@ -49,7 +49,7 @@ func TestRequestID_RefusesDifferentJob(t *testing.T) {
 	})
 }
 
-func TestRequestID_OfKeyedJobSurvivesRetries(t *testing.T) {
+func TestRequestID_ResendIsStillRecognizedAfterJobRetry(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		job := must.Get(w.submitWithID("k", "r", "old")).Job
 		retry := &pb.RetryJobRequest{Id: w.cancelJob(job), RequestId: "r2", Env: map[string]string{"TOKEN": "new"}}

@@ -86,7 +86,7 @@ func TestJobRestart_ReaderSeesOnlySecondRun(t *testing.T) {
 	})
 }
 
-func TestJobRestart_RereadingClientGetsStaleError(t *testing.T) {
+func TestJobRestart_OngoingResultReadFailsAsStale(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attachWithCredit()
 		job, err := w.client.Submit(w.ctx, newSpec(withSQLOnly), "", api.ReadOnce(), jobspec.WithClientOptions(&workpb.ClientOptions{CanReread: true}))
@@ -110,7 +110,7 @@ func TestJobRestart_RereadingClientGetsStaleError(t *testing.T) {
 	})
 }
 
-func TestJobRestart_DisallowedWideningFailsJob(t *testing.T) {
+func TestJobRestart_JobFailsIfColumnTypeCannotBeWidened(t *testing.T) {
 	withProgram := func(s *pb.JobSpec) {
 		s.Stages = append([]*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}, s.Stages...)
 	}

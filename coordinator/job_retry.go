@@ -22,7 +22,7 @@ import (
 // change the job's limits, variables or code, and such a change is called a revision. A retry has three steps:
 //
 //  1. prepareRetry validates the request and builds the revision, outside the event loop.
-//  2. callWhenRetryReady stores the revision's large fields, and waits until the ended job's cleanup is complete.
+//  2. applyRetryAfterCleanup stores the revision's large fields, and waits until the ended job's cleanup is complete.
 //  3. reopenJob applies the JobRetried event on the event loop.
 //
 // Another client may retry the job between these steps. reopenJob detects this from the job's RequiredFacts, which
@@ -46,7 +46,7 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	if err != nil {
 		return nil, err
 	}
-	if prepared.lacksUploads && len(r.GetPrograms()) == 0 {
+	if prepared.hasIncompleteUploads && len(r.GetPrograms()) == 0 {
 		return nil, rpc.Errorf(api.Conflict, "job %s has ended before all of its files had arrived: repeat the command that was sending them", r.GetId())
 	}
 	prepared.RequestHash = wire.HashRequest(r)
@@ -55,33 +55,33 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 
 // applyRetry applies a change to an ended job and reopens it.
 func (l *leader) applyRetry(ctx context.Context, retry *preparedRetry) (*pb.RetryJobResponse, error) {
-	return callWhenRetryReady(ctx, l, retry, func(sj *state.Job) (*pb.RetryJobResponse, error) {
-		return l.reopenJob(sj, retry)
+	return applyRetryAfterCleanup(ctx, l, retry, func(job *state.Job) (*pb.RetryJobResponse, error) {
+		return l.reopenJob(job, retry)
 	})
 }
 
-// callWhenRetryReady stores the large fields of a retry's revision, and waits until the ended job's cleanup is
+// applyRetryAfterCleanup stores the large fields of a retry's revision, and waits until the ended job's cleanup is
 // complete. It then calls apply on the event loop. apply must return either a result or an error.
-func callWhenRetryReady[T any](ctx context.Context, l *leader, retry *preparedRetry, apply func(*state.Job) (*T, error)) (*T, error) {
-	fits, release := l.c.reserveStoreSpace(proto.Size(retry.Revision) + len(retry.encodedLargeFields))
+func applyRetryAfterCleanup[T any](ctx context.Context, l *leader, retry *preparedRetry, apply func(*state.Job) (*T, error)) (*T, error) {
+	fits, release := l.c.reserveStoreSpace(proto.Size(retry.Revision) + len(retry.encodedLargeSpecFields))
 	defer release()
 	if !fits || store.Spare(l.c.config.Store) <= 0 {
 		return nil, errStoreFull
 	}
-	if retry.encodedLargeFields != nil && !retry.wasJobLive {
-		if err := l.storeLargeSpec(ctx, retry.Job, retry.encodedLargeFields); err != nil {
+	if retry.encodedLargeSpecFields != nil && !retry.wasJobUnfinished {
+		if err := l.storeLargeSpec(ctx, retry.Job, retry.encodedLargeSpecFields); err != nil {
 			return nil, err
 		}
 	}
 
 	for {
 		var pendingCleanup <-chan struct{}
-		result, err := callLoopWithJob(ctx, l, retry.Job, func(sj *state.Job) (*T, error) {
+		result, err := runOnEventLoopWithJob(ctx, l, retry.Job, func(job *state.Job) (*T, error) {
 			pendingCleanup = l.jobCleanupDone(retry.Job)
 			if pendingCleanup != nil {
 				return nil, nil
 			}
-			return apply(sj)
+			return apply(job)
 		})
 		if err != nil || result != nil {
 			return result, err
@@ -89,8 +89,8 @@ func callWhenRetryReady[T any](ctx context.Context, l *leader, retry *preparedRe
 
 		select {
 		case <-pendingCleanup:
-		case <-l.termCtx.Done():
-			return nil, toClientError(context.Cause(l.termCtx))
+		case <-l.leaderTermCtx.Done():
+			return nil, toClientError(context.Cause(l.leaderTermCtx))
 		case <-ctx.Done():
 			return nil, toClientError(context.Cause(ctx))
 		}
@@ -102,7 +102,7 @@ func callWhenRetryReady[T any](ctx context.Context, l *leader, retry *preparedRe
 func (l *leader) jobCleanupDone(id model.JobID) <-chan struct{} {
 	// The job's cleanup has not started yet, but it starts before the caller gets this result. Return a closed
 	// channel, so that the caller checks again at once.
-	if l.dispatcher.IsJobEndPending(id) {
+	if l.dispatcher.IsJobEndAwaitingLog(id) {
 		closed := make(chan struct{})
 		close(closed)
 		return closed
@@ -112,82 +112,82 @@ func (l *leader) jobCleanupDone(id model.JobID) <-chan struct{} {
 
 // reopenJob asks the ledger to reopen a job for a retry. If the retry is already running, a repeated request changes
 // nothing.
-func (l *leader) reopenJob(sj *state.Job, retry *preparedRetry) (*pb.RetryJobResponse, error) {
-	if wasStartedByRequest(sj, retry.RequestID) {
-		if original := sj.Settings.RequestHash; original != 0 && original != retry.RequestHash {
-			return nil, rpc.Refusal(api.Invalid, note.RequestIDReused.New("job", l.jobIDs.format(sj.ID)))
+func (l *leader) reopenJob(job *state.Job, retry *preparedRetry) (*pb.RetryJobResponse, error) {
+	if wasStartedByRequest(job, retry.RequestID) {
+		if original := job.Settings.RequestHash; original != 0 && original != retry.RequestHash {
+			return nil, rpc.Refusal(api.Invalid, note.RequestIDReused.New("job", l.idCodec.format(job.ID)))
 		}
-		return l.buildRetryResponse(sj, retry)
+		return l.buildRetryResponse(job, retry)
 	}
 
 	// A revision was validated against the job as it was then, so it no longer applies if the job has run since.
-	hasRunSince := retry.wasJobLive || sj.RequiredFacts != retry.requiredFacts
-	if hasRunSince && retry.Revision != nil && sj.Phase.HasEnded() {
-		return nil, rpc.Errorf(api.Conflict, "job %s has just ended: look at it with millrace get %[1]s, and retry again", l.jobIDs.format(sj.ID))
+	hasRunSince := retry.wasJobUnfinished || job.FactCountAtLastReset != retry.jobVersion
+	if hasRunSince && retry.Revision != nil && job.Phase.HasEnded() {
+		return nil, rpc.Errorf(api.Conflict, "job %s has just ended: look at it with millrace get %[1]s, and retry again", l.idCodec.format(job.ID))
 	}
-	if err := l.checkRetriable(sj); err != nil {
+	if err := l.checkRetriable(job); err != nil {
 		return nil, err
 	}
-	if err := checkResultReplaceable(sj); err != nil {
+	if err := checkResultReplaceable(job); err != nil {
 		return nil, err
 	}
 
 	result := l.applyEvent(retry.JobRetried)
 	switch result.Code {
 	case ledger.ResponseOK:
-		l.getOrCreateJobEntry(sj.ID).jobCache = jobCache{}
+		l.getOrCreateJobEntry(job.ID).jobCache = jobCache{}
 	case ledger.ResponseJobRunning:
 		// A running job is acceptable in two cases: the request repeats the retry that is running, or the job of a
 		// local run is finishing a commit that an earlier process began.
-		repeatsRunningRetry := sj.ReopenedAt != 0 && retry.Revision == nil
+		repeatsRunningRetry := job.LastRetriedAt != 0 && retry.Revision == nil
 		if !repeatsRunningRetry && !l.c.config.InProcessWorker {
-			return nil, rpc.Errorf(api.Conflict, "job %s has not ended: millrace get --watch %[1]s waits for it", l.jobIDs.format(sj.ID))
+			return nil, rpc.Errorf(api.Conflict, "job %s has not ended: millrace get --watch %[1]s waits for it", l.idCodec.format(job.ID))
 		}
 	default:
 		return nil, l.refusalToError(result)
 	}
-	return l.buildRetryResponse(sj, retry)
+	return l.buildRetryResponse(job, retry)
 }
 
 // buildRetryResponse returns the response to the request that has reopened a job.
-func (l *leader) buildRetryResponse(sj *state.Job, retry *preparedRetry) (*pb.RetryJobResponse, error) {
-	view, err := l.buildJobView(sj.ID)
+func (l *leader) buildRetryResponse(job *state.Job, retry *preparedRetry) (*pb.RetryJobResponse, error) {
+	view, err := l.buildJobView(job.ID)
 	response := &pb.RetryJobResponse{Job: view, ChangedCode: retry.changedCodeFiles}
-	if sj.ProgressBeforeRetry != nil {
-		spec := wire.DecodeSpec(sj.EncodedSpec)
+	if job.ProgressBeforeRetry != nil {
+		spec := wire.DecodeSpec(job.EncodedSpec)
 		response.Folder = jobspec.Destination(spec.GetSink())
-		replacesOutput := sj.RetryCombinesBatches() && !sj.IsIncremental() && !retrySkipsCommittedFiles(sj, spec)
+		replacesOutput := job.RetryRunsMultipleStages() && !job.IsIncremental() && !retrySkipsCommittedFiles(job, spec)
 		response.Whole = response.GetFolder() != "" && replacesOutput
-		for _, stage := range sj.ProgressBeforeRetry.Stages {
-			response.Records += stage.AllRoundTotals().DeadLetterCounters.GetRecordsSkipped()
+		for _, stage := range job.ProgressBeforeRetry.Stages {
+			response.Records += stage.CumulativeTotals().DeadLetterCounters.GetRecordsSkipped()
 		}
 	}
 	return response, err
 }
 
 // checkRetriable returns an error if a job has ended, and can't be retried.
-func (l *leader) checkRetriable(sj *state.Job) error {
-	_, err := retries.Decide(retries.ByUser, nil, l.buildRetryInfo(sj))
+func (l *leader) checkRetriable(job *state.Job) error {
+	_, err := retries.Decide(retries.ByUser, nil, l.buildRetryInfo(job))
 	return err
 }
 
 // buildRetryInfo describes a job for retries.Decide, which decides whether the job may be continued.
-func (l *leader) buildRetryInfo(sj *state.Job) retries.Job {
-	job := retries.Job{Identity: sj.Settings.Identity, Committed: sj.Phase == state.PhaseDone}
-	job.Status, _ = l.buildJobView(sj.ID) // the ledger knows the job, so this can't fail
-	lacksRecords := sj.CanReopen() || (sj.IsResultConsumedOnRead() && sj.HasBadRecords())
+func (l *leader) buildRetryInfo(durableJob *state.Job) retries.Job {
+	job := retries.Job{Identity: durableJob.Settings.Identity, Committed: durableJob.Phase == state.PhaseDone}
+	job.Status, _ = l.buildJobView(durableJob.ID) // the ledger knows the job, so this can't fail
+	lacksRecords := durableJob.CanBeRetried() || (durableJob.IsResultConsumedOnRead() && durableJob.HasBadRecords())
 	job.Complete = job.Committed && !lacksRecords
 
-	if key := l.ledger.State().SubmissionKey(sj.Settings.User, sj.SubmissionKey); key != nil && !key.IsTemporary {
-		job.Key = sj.SubmissionKey
+	if key := l.ledger.State().SubmissionKey(durableJob.Settings.User, durableJob.SubmissionKey); key != nil && !key.IsClientGenerated {
+		job.Key = durableJob.SubmissionKey
 	}
-	if sj.SupersededBy != 0 {
-		job.SupersededBy = l.jobIDs.format(sj.SupersededBy)
+	if durableJob.SupersededBy != 0 {
+		job.SupersededBy = l.idCodec.format(durableJob.SupersededBy)
 	}
 
-	if sj.IsResultConsumedOnRead() {
+	if durableJob.IsResultConsumedOnRead() {
 		job.Obstacle = "it has kept no results (--keep 0)"
-	} else if !sj.CanReopen() && !sj.IsIncremental() {
+	} else if !durableJob.CanBeRetried() && !durableJob.IsIncremental() {
 		job.Obstacle = "it ended during its upload or its commit, or was only to be planned"
 	}
 	return job
@@ -195,6 +195,6 @@ func (l *leader) buildRetryInfo(sj *state.Job) retries.Job {
 
 // wasStartedByRequest reports whether a request is a copy of the one that last started a job. A client resends a
 // request whose response was lost, and the job may have failed in between, so the copy must not run the job again.
-func wasStartedByRequest(sj *state.Job, requestID string) bool {
-	return requestID != "" && sj.Settings.RequestId == requestID
+func wasStartedByRequest(job *state.Job, requestID string) bool {
+	return requestID != "" && job.Settings.RequestId == requestID
 }

@@ -20,16 +20,16 @@ import (
 
 // checkResultReplaceable refuses a retry if it would have to replace results that can't be withdrawn, such as messages
 // in a topic. The planner makes the remaining checks, which need access to the destination.
-func checkResultReplaceable(sj *state.Job) error {
-	if !sj.CanReopen() || sj.OutputRepairMode() != workpb.RepairMode_REPAIR_MODE_REPLACE {
+func checkResultReplaceable(job *state.Job) error {
+	if !job.CanBeRetried() || job.OutputRepairMode() != workpb.RepairMode_REPAIR_MODE_REPLACE {
 		return nil
 	}
 
 	var obstacle string
-	spec := wire.DecodeSpec(sj.EncodedSpec)
+	spec := wire.DecodeSpec(job.EncodedSpec)
 	switch destination := endpoint.OutputOf(spec.GetSink()); {
-	case retrySkipsCommittedFiles(sj, spec):
-		return checkNamedFilesRetry(sj, spec)
+	case retrySkipsCommittedFiles(job, spec):
+		return checkRetryMaySkipExisting(job, spec)
 	case destination.Commit == endpoint.Messages:
 		obstacle = destination.Name + " can't take messages back"
 	case destination.Commit == endpoint.Rows && !destination.Upserts && endpoint.IfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
@@ -44,20 +44,20 @@ func checkResultReplaceable(sj *state.Job) error {
 // retrySkipsCommittedFiles reports whether a retry reruns a stage that writes one named output file per item, and has
 // already committed some of these files. The retry can't replace committed files, so it skips the items that
 // produced them.
-func retrySkipsCommittedFiles(sj *state.Job, spec *pb.JobSpec) bool {
-	if len(sj.OutputCommits) == 0 || jobspec.NamingStage(spec) == nil {
+func retrySkipsCommittedFiles(job *state.Job, spec *pb.JobSpec) bool {
+	if len(job.OutputCommits) == 0 || jobspec.NamingStage(spec) == nil {
 		return false
 	}
-	stage, _ := sj.LastStageRepeatingCalls()
+	stage, _ := job.LastStageWhoseCallsRetryRepeats()
 	return stage > 0
 }
 
-// checkNamedFilesRetry checks a retry that skips the items whose output files exist (see retrySkipsCommittedFiles). It
+// checkRetryMaySkipExisting checks a retry that skips the items whose output files exist (see retrySkipsCommittedFiles). It
 // refuses the retry if an existing file may have come from another item or another job, because the wrong item would
 // then be skipped.
-func checkNamedFilesRetry(sj *state.Job, spec *pb.JobSpec) error {
+func checkRetryMaySkipExisting(job *state.Job, spec *pb.JobSpec) error {
 	const refusal = "a retry can't complete the job's named files, because %s: repeat its command with %s"
-	switch _, onlyGrows := sj.LastStageRepeatingCalls(); {
+	switch _, onlyGrows := job.LastStageWhoseCallsRetryRepeats(); {
 	case jobspec.NumbersNamedInvocations(spec):
 		return rpc.Errorf(api.Conflict, refusal, "the new items would change the numbers at {#}", "another output folder")
 	case jobspec.SkipsExisting(spec): // the user has already chosen to keep existing files
@@ -78,11 +78,11 @@ func specWithSkipExisting(spec *pb.JobSpec) *pb.JobSpec {
 	return spec
 }
 
-// keepsUncommittedFiles reports whether an ended job has uncommitted output files that must be kept for a retry.
-func keepsUncommittedFiles(sj *state.Job) bool {
-	if sj == nil || sj.Settings.IsStream {
+// keepsUncommittedFilesForRetry reports whether an ended job has uncommitted output files that must be kept for a retry.
+func keepsUncommittedFilesForRetry(job *state.Job) bool {
+	if job == nil || job.Settings.IsStream {
 		return false
 	}
-	retryReusesOutput := sj.SuspendedRetry != nil || (sj.IsResumable && sj.HasReusableProgress())
-	return retryReusesOutput && wire.HasExternalOutput(sj.EncodedSpec)
+	retryReusesOutput := job.FailedRetryProgress != nil || (job.IsResumable && job.HasReusableProgress())
+	return retryReusesOutput && wire.HasExternalOutput(job.EncodedSpec)
 }

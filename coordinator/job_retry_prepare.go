@@ -27,16 +27,16 @@ import (
 // may have to be read from the store.
 type preparedRetry struct {
 	ledger.JobRetried
-	encodedLargeFields []byte   // the encoded large fields, which go into the store; see wire.ExtractSpecOverflow
-	changedCodeFiles   []string // the names of the changed Python files and programs
+	encodedLargeSpecFields []byte   // the encoded large fields, which go into the store; see wire.ExtractLargeSpecFields
+	changedCodeFiles       []string // the names of the changed Python files and programs
 
 	// The state of the job when the retry was prepared.
-	requiredFacts uint64
-	settings      *facts.JobSettings
-	stages        []*workpb.StagePlan
-	wasJobLive    bool
-	keepsPlan     bool // the job ended with finished batches
-	lacksUploads  bool // the job ended during an upload
+	jobVersion           uint64
+	settings             *facts.JobSettings
+	stages               []*workpb.StagePlan
+	wasJobUnfinished     bool
+	reusesExistingPlan   bool // the job ended with finished batches
+	hasIncompleteUploads bool // the job ended during an upload
 }
 
 // prepareRetry applies a retry request's changes to a copy of the job's definition, and validates the changed copy. The
@@ -50,20 +50,20 @@ func (l *leader) prepareRetry(ctx context.Context, id model.JobID, r *pb.RetryJo
 
 	// Copy the job's state and definition.
 	var suspendedDraft *workpb.BookmarkDraft
-	old, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (*workpb.JobContext, error) {
-		retry.requiredFacts = sj.RequiredFacts
-		retry.settings = sj.Settings
-		retry.wasJobLive = !sj.Phase.HasEnded()
-		if err := l.checkRetriable(sj); err != nil && !wasStartedByRequest(sj, retry.RequestID) {
+	old, err := runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) (*workpb.JobContext, error) {
+		retry.jobVersion = job.FactCountAtLastReset
+		retry.settings = job.Settings
+		retry.wasJobUnfinished = !job.Phase.HasEnded()
+		if err := l.checkRetriable(job); err != nil && !wasStartedByRequest(job, retry.RequestID) {
 			return nil, err
 		}
-		retry.keepsPlan = !retry.wasJobLive && sj.HasReusableProgress()
-		retry.lacksUploads = !retry.wasJobLive && sj.AwaitsUploads
-		retry.stages = sj.Plan.GetStages()
-		if sj.SuspendedRetry != nil {
-			suspendedDraft = sj.SuspendedRetry.Plan.GetBookmark()
+		retry.reusesExistingPlan = !retry.wasJobUnfinished && job.HasReusableProgress()
+		retry.hasIncompleteUploads = !retry.wasJobUnfinished && job.AwaitsUploads
+		retry.stages = job.Plan.GetStages()
+		if job.FailedRetryProgress != nil {
+			suspendedDraft = job.FailedRetryProgress.Plan.GetBookmark()
 		}
-		return jobDefinition(sj), nil
+		return jobDefinition(job), nil
 	})
 	if err != nil {
 		return nil, err
@@ -91,20 +91,20 @@ func (l *leader) prepareRetry(ctx context.Context, id model.JobID, r *pb.RetryJo
 		return retry, nil
 	}
 	revised := &pb.SubmitJobRequest{Spec: spec, Uploads: uploads, User: r.GetUser()}
-	if err := l.checkRevisedJob(ctx, retry, old, revised); err != nil {
+	if err := l.checkJobChangesForRetry(ctx, retry, old, revised); err != nil {
 		return nil, err
 	}
 
 	// Build the revision.
 	changedCode := slices.Concat(changedPrograms, changedPythonModules(old.Spec, spec))
 	retry.changedCodeFiles = slices.Compact(slices.Sorted(slices.Values(changedCode)))
-	retry.Revision, retry.encodedLargeFields = wire.BuildJobRevision(retry.settings, spec, uploads)
-	retry.Revision.AwaitsUploads = addsUploads || retry.lacksUploads
+	retry.Revision, retry.encodedLargeSpecFields = wire.BuildJobRevision(retry.settings, spec, uploads)
+	retry.Revision.AwaitsUploads = addsUploads || retry.hasIncompleteUploads
 	settings := retry.Revision.Settings
-	settings.FormerSecrets = mergeFormerSecrets(settings.FormerSecrets, old.Spec, spec)
+	settings.FormerSecrets = collectReplacedSecrets(settings.FormerSecrets, old.Spec, spec)
 
 	// Finished batches depend on the limits with which the job was first planned, so remember those limits.
-	if !retry.keepsPlan {
+	if !retry.reusesExistingPlan {
 		settings.PlannedLimits = nil
 		settings.PlannedStepLimits = nil
 	} else if settings.PlannedLimits == nil {
@@ -116,17 +116,17 @@ func (l *leader) prepareRetry(ctx context.Context, id model.JobID, r *pb.RetryJo
 
 // jobDefinition returns a job's spec and uploads. The caller must fill in their large fields with an
 // overflow.Reader.
-func jobDefinition(sj *state.Job) *workpb.JobContext {
+func jobDefinition(job *state.Job) *workpb.JobContext {
 	return &workpb.JobContext{
-		Spec:     wire.DecodeSpec(sj.EncodedSpec),
-		Uploads:  wire.DecodeUploads(sj.EncodedUploads),
-		Overflow: sj.SpecOverflow(),
+		Spec:     wire.DecodeSpec(job.EncodedSpec),
+		Uploads:  wire.DecodeUploads(job.EncodedUploads),
+		Overflow: job.LargeSpecFieldsObject(),
 	}
 }
 
-// checkRevisedJob validates the changed job in the same way as a new submission. It also checks that this kind of
+// checkJobChangesForRetry validates the changed job in the same way as a new submission. It also checks that this kind of
 // change is allowed in a retry.
-func (l *leader) checkRevisedJob(ctx context.Context, retry *preparedRetry, old *workpb.JobContext, r *pb.SubmitJobRequest) error {
+func (l *leader) checkJobChangesForRetry(ctx context.Context, retry *preparedRetry, old *workpb.JobContext, r *pb.SubmitJobRequest) error {
 	caller, err := identifySubmitter(ctx, r)
 	if err != nil {
 		return err
@@ -138,7 +138,7 @@ func (l *leader) checkRevisedJob(ctx context.Context, retry *preparedRetry, old 
 		return err
 	}
 
-	name := l.jobIDs.format(retry.Job)
+	name := l.idCodec.format(retry.Job)
 	isOwner := caller.user == retry.settings.User || l.c.config.InProcessWorker
 	needsOwner := len(r.Uploads) > len(old.Uploads) || len(jobspec.OwnersChanges(old.Spec, r.Spec)) > 0
 	limitConflict := jobspec.AllLimits(r.Spec).Conflict(retry.stages)
@@ -146,9 +146,9 @@ func (l *leader) checkRevisedJob(ctx context.Context, retry *preparedRetry, old 
 	switch {
 	case needsOwner && !isOwner:
 		return rpc.Errorf(api.Forbidden, "only its owner, %q, may change the variables, the code or the labels of job %s: retry it without these changes", retry.settings.User, name)
-	case len(planChanges) > 0 && retry.keepsPlan:
+	case len(planChanges) > 0 && retry.reusesExistingPlan:
 		return rpc.Errorf(api.Invalid, "job %s has finished batches, whose plan depends on %s: leave that as it was, or start a new job", name, strings.Join(planChanges, ", "))
-	case limitConflict != "" && retry.keepsPlan:
+	case limitConflict != "" && retry.reusesExistingPlan:
 		return rpc.Errorf(api.Invalid, "in job %s, %s: change it for both, or start a new job", name, limitConflict)
 	case proto.Size(r) > protocol.MaxMessageBytes:
 		return rpc.Errorf(api.Invalid, "with these changes, job %s has more than %d bytes: put large values in files", name, protocol.MaxMessageBytes)
@@ -188,7 +188,7 @@ func appendChangedPrograms(existing, requested []*pb.Upload) (all []*pb.Upload, 
 // resolveDuplicateUpload returns the upload that holds the content of files[i]. If that file duplicates another upload,
 // it returns the other upload.
 func resolveDuplicateUpload(files []*pb.Upload, i int) *pb.Upload {
-	return files[contentIndex(files, i)]
+	return files[originalUploadIndex(files, i)]
 }
 
 func haveSameContent(a, b *pb.Upload) bool {

@@ -123,7 +123,7 @@ func TestSecrets_ReplacedByRetryStayMasked(t *testing.T) {
 	})
 }
 
-func TestJobKey_DoesNotStoreIgnoredSpec(t *testing.T) {
+func TestJobKey_DuplicateSubmissionStoresNoSecondSpec(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		for _, letter := range []string{"a", "b"} {
 			w.submitKept("k", withTokenProgram(strings.Repeat(letter, wire.MaxInlineSpecBytes)))
@@ -197,7 +197,7 @@ func TestJobKey_ContinuesJobAndSurvivesItsRemoval(t *testing.T) {
 	})
 }
 
-func TestRetryJob_StaysRefusedAfterSuccessorIsRemoved(t *testing.T) {
+func TestRetryJob_SupersededJobIsRefusedEvenIfNewerJobIsRemoved(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		same := w.cancelJob(w.submitKept("", withTokenProgram("old-token")))
 		other := w.cancelJob(w.submitKept("", withTokenProgram("old-token"), func(s *pb.JobSpec) { s.Stages[0].CommandOptions.Warm = true }))
@@ -237,7 +237,7 @@ func TestSecrets_AreErasedFromSpecAndLogs(t *testing.T) {
 		s.Source = &pb.Source{Records: []string{strings.Repeat("x", wire.MaxInlineSpecBytes)}}
 	})
 	settings := wire.SettingsFromSpec(large)
-	settings.FormerSecrets = mergeFormerSecrets(nil, newSpec(withTokenProgram("old-token")), large)
+	settings.FormerSecrets = collectReplacedSecrets(nil, newSpec(withTokenProgram("old-token")), large)
 	r, encoded := wire.BuildJobRevision(settings, large, nil)
 	j := &state.Job{ID: 1, Settings: r.Settings, EncodedSpec: r.Spec}
 	page := output.Single(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Text: "got old-token and new-token"}}}))

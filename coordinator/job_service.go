@@ -18,7 +18,7 @@ import (
 )
 
 // The handlers of JobService run in gRPC's goroutines, and share one pattern. A handler resolves and authorizes the job
-// that the request names, and then uses callLoop to read the ledger or to apply an event on the event loop. Slow work,
+// that the request names, and then uses runOnEventLoop to read the ledger or to apply an event on the event loop. Slow work,
 // such as reading the store, stays in the handler's goroutine.
 //
 // This file contains the short handlers. The others have their own files, starting with SubmitJob in job_submit.go.
@@ -45,7 +45,7 @@ func (c *Coordinator) resolveAndAuthorizeJob(ctx context.Context, name string, a
 	if err != nil {
 		return nil, 0, err
 	}
-	id, err := l.jobIDs.parse(name)
+	id, err := l.idCodec.parse(name)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -54,12 +54,12 @@ func (c *Coordinator) resolveAndAuthorizeJob(ctx context.Context, name string, a
 
 // GetJob returns the state of a job.
 func (s *jobService) GetJob(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJobResponse, error) {
-	ctx = withAllowStale(ctx, r.GetAllowStale())
+	ctx = withStaleReadsAllowed(ctx, r.GetAllowStale())
 	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionView)
 	if err != nil {
 		return nil, err
 	}
-	finishView, err := callLoop(ctx, l, func() (func() *pb.Job, error) { return l.prepareViewWithAdvice(id) })
+	finishView, err := runOnEventLoop(ctx, l, func() (func() *pb.Job, error) { return l.prepareJobViewWithAdvice(id) })
 	if err != nil {
 		return nil, err
 	}
@@ -72,7 +72,7 @@ func (s *jobService) WatchJob(r *pb.WatchJobRequest, stream grpc.ServerStreaming
 	if err != nil {
 		return err
 	}
-	return l.serveUntilFirstReturns(stream.Context(), l.healthyPeriod.Load().ctx, func(ctx context.Context) error {
+	return l.runHandlersUntilOneReturns(stream.Context(), l.healthyPeriod.Load().ctx, func(ctx context.Context) error {
 		return l.streamJobUpdates(ctx, id, stream)
 	})
 }
@@ -106,13 +106,13 @@ func (s *jobService) ResumeJob(ctx context.Context, r *pb.ResumeJobRequest) (*pb
 
 // RemoveJob forgets an ended job and deletes its result.
 func (s *jobService) RemoveJob(ctx context.Context, r *pb.RemoveJobRequest) (*pb.RemoveJobResponse, error) {
-	err := s.applyAndReleaseBookmark(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.JobRemoved{Job: id} })
+	err := s.applyEventAndReleaseBookmark(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.JobRemoved{Job: id} })
 	return &pb.RemoveJobResponse{}, err
 }
 
 // ExplainJob returns a job's plan, and the reasons why the job is waiting.
 func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest) (*workpb.ExplainJobResponse, error) {
-	ctx = withAllowStale(ctx, r.GetAllowStale())
+	ctx = withStaleReadsAllowed(ctx, r.GetAllowStale())
 	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionView)
 	if err != nil {
 		return nil, err
@@ -120,7 +120,7 @@ func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest
 
 	var fileList *workpb.FileList
 	var running []placement.LeaseView
-	explained, err := callLoop(ctx, l, func() (*workpb.ExplainJobResponse, error) {
+	explained, err := runOnEventLoop(ctx, l, func() (*workpb.ExplainJobResponse, error) {
 		view, ok := l.ledger.JobView(id, l.now)
 		if !ok {
 			return nil, l.jobNotFoundError(id)
@@ -130,7 +130,7 @@ func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest
 			running = l.ledger.JobLeaseViews(id, maxExplainedBatches, l.now)
 			explained.Running = wire.RunningBatchesToProto(view.Plan, running)
 		}
-		fileList = wire.FileListWithoutLayout(view.Plan)
+		fileList = wire.FileListReference(view.Plan)
 		return explained, nil
 	})
 	if err != nil {
@@ -147,7 +147,7 @@ func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest
 
 // ReadResult streams the result of a job without a file sink.
 func (s *jobService) ReadResult(r *pb.ReadResultRequest, stream grpc.ServerStreamingServer[pb.ReadResultResponse]) error {
-	ctx := withAllowStale(stream.Context(), r.GetAllowStale())
+	ctx := withStaleReadsAllowed(stream.Context(), r.GetAllowStale())
 	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionReadResult)
 	if err != nil {
 		return err
@@ -157,19 +157,19 @@ func (s *jobService) ReadResult(r *pb.ReadResultRequest, stream grpc.ServerStrea
 
 // ReadDeadLetters streams the records that a job has dead-lettered.
 func (s *jobService) ReadDeadLetters(r *pb.ReadDeadLettersRequest, stream grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
-	ctx := withAllowStale(stream.Context(), r.GetAllowStale())
+	ctx := withStaleReadsAllowed(stream.Context(), r.GetAllowStale())
 	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionView)
 	if err != nil {
 		return err
 	}
 	return l.serveJobStream(ctx, id, l.readerBudget, func(ctx context.Context, _ *jobSubscriber) error {
-		return l.streamDeadLetters(ctx, id, r, maskSecretsIfStale(ctx, l, id, stream.Send))
+		return l.streamDeadLetters(ctx, id, r, maskSecretsForWebReads(ctx, l, id, stream.Send))
 	})
 }
 
 // DropDeadLetters deletes a job's dead letters.
 func (s *jobService) DropDeadLetters(ctx context.Context, r *pb.DropDeadLettersRequest) (*pb.DropDeadLettersResponse, error) {
-	err := s.applyAndReleaseBookmark(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.DeadLettersDropped{Job: id} })
+	err := s.applyEventAndReleaseBookmark(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.DeadLettersDropped{Job: id} })
 	return &pb.DropDeadLettersResponse{}, err
 }
 
@@ -180,7 +180,7 @@ func (s *jobService) applyJobEvent(ctx context.Context, name string, newEvent fu
 	if err != nil {
 		return nil, err
 	}
-	return callLoop(ctx, l, func() (*pb.Job, error) {
+	return runOnEventLoop(ctx, l, func() (*pb.Job, error) {
 		event := newEvent(id)
 		if err := l.refusalToError(l.applyEvent(event)); err != nil {
 			return nil, err
@@ -194,7 +194,7 @@ func (s *jobService) applyJobEvent(ctx context.Context, name string, newEvent fu
 
 // refusalToError returns an error if the ledger's response refuses the request, and nil otherwise.
 func (l *leader) refusalToError(response *ledger.Response) error {
-	name := l.jobIDs.format(response.Job)
+	name := l.idCodec.format(response.Job)
 	switch response.Code {
 	case ledger.ResponseOK:
 		return nil

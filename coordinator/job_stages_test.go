@@ -95,7 +95,7 @@ func TestGetBatch_FindsBatchOfLaterScanStage(t *testing.T) {
 }
 
 // The outputs that every batch of a stage reads are sent to a worker only once.
-func TestGrant_SendsSharedInputsOnce(t *testing.T) {
+func TestGrant_SendsBroadcastInputsOncePerWorker(t *testing.T) {
 	for _, c := range []struct {
 		mode workpb.ReadMode
 		want string // for each grant, its reuses_inputs flag and its number of inputs

@@ -37,14 +37,14 @@ func ReadStoredJob(ctx context.Context, from store.Store) (*StoredJob, error) {
 	return newStoredJob(from, position, ledgerState), nil
 }
 
-// AwaitStoredJob waits until the coordinator has stopped, and returns its job, or nil.
-func (c *Coordinator) AwaitStoredJob() *StoredJob {
+// AwaitStopAndGetJob waits until the coordinator has stopped, and returns its job, or nil.
+func (c *Coordinator) AwaitStopAndGetJob() *StoredJob {
 	<-c.loopStopped
 	position := consensus.Cursor{LogName: c.loop.ephemeralLogName, Leader: c.config.Address}
-	if c.config.Durable {
+	if c.config.HasDurableLog {
 		position.LogName, position.Number = c.loop.logPosition()
 	}
-	return newStoredJob(store.Unmount(c.config.Store), position, c.loop.replica.State)
+	return newStoredJob(store.Unmount(c.config.Store), position, c.loop.standbyReplica.State)
 }
 
 // newStoredJob returns the ledger's latest job. It returns nil if there is none, or if the job's uploads are
@@ -67,8 +67,8 @@ func (s *StoredJob) Spec(ctx context.Context) (*pb.JobSpec, error) {
 // IsResultConsumed reports whether a part of a read-once result was already read and deleted.
 func (s *StoredJob) IsResultConsumed() bool { return s.job.IsResultConsumedOnRead() }
 
-// MayHaveCommitted reports whether the job's workers may have committed a result to the job's output.
-func (s *StoredJob) MayHaveCommitted() bool {
+// MayHaveCommittedOutput reports whether the job's workers may have committed a result to the job's output.
+func (s *StoredJob) MayHaveCommittedOutput() bool {
 	j := s.job
 	hasBegunCommit := len(j.OutputCommits) > 0 || j.Phase == state.PhaseDone || j.Phase == state.PhaseCommitting
 	return wire.HasExternalOutput(j.EncodedSpec) && hasBegunCommit
@@ -77,7 +77,7 @@ func (s *StoredJob) MayHaveCommitted() bool {
 // KeepsUncommittedFiles reports whether the job's uncommitted output files must be kept, so that the job can continue
 // or be retried.
 func (s *StoredJob) KeepsUncommittedFiles() bool {
-	return !s.job.Phase.HasEnded() || keepsUncommittedFiles(s.job)
+	return !s.job.Phase.HasEnded() || keepsUncommittedFilesForRetry(s.job)
 }
 
 // SinkAndRetryNumber returns the job's sink and its retry number. Together they identify the job's uncommitted output.
@@ -88,10 +88,10 @@ func (s *StoredJob) SinkAndRetryNumber() (*pb.Sink, uint32) {
 // SizeBytes returns the total size of the job's objects in the store. It doesn't count the logs of the job's programs.
 func (s *StoredJob) SizeBytes() int64 { return s.job.StoredBytes() }
 
-// ForgetBatches drops the data that only a retry needs: the finished batches and the environment variables. The next
+// DiscardRetryData drops the data that only a retry needs: the finished batches and the environment variables. The next
 // Save deletes that data from the store.
-func (s *StoredJob) ForgetBatches(ctx context.Context, keepsResult bool) error {
-	s.job.ForgetBatches(keepsResult)
+func (s *StoredJob) DiscardRetryData(ctx context.Context, keepsResult bool) error {
+	s.job.EndAndDiscardProgress(keepsResult)
 	// The hashes cover the variables, so they would confirm a guess at a forgotten secret.
 	s.job.Settings.RequestHash = 0
 	for _, key := range s.ledgerState.SubmissionKeys {

@@ -68,7 +68,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	submission := wire.BuildSubmittedEvent(r, clientOptions, owner.user, owner.groups...)
 	submission.Settings.ReplacedJob = uint64(replacedID)
 	submission.Settings.RetainBytes = max(submission.Settings.RetainBytes, s.c.config.MaxRetainedResultBytes)
-	largeFields := wire.ExtractSpecOverflow(&submission, r)
+	largeFields := wire.ExtractLargeSpecFields(&submission, r)
 	incrementalRetry, err := l.prepareIncrementalRetry(ctx, submission, r)
 	if err != nil {
 		return nil, err
@@ -78,12 +78,12 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err != nil || response.Forgotten { // a forgotten job has nothing left to store or start
 		return response, err
 	}
-	id, err := l.jobIDs.parse(response.GetJob().GetId())
+	id, err := l.idCodec.parse(response.GetJob().GetId())
 	if err != nil {
 		return response, err
 	}
 	if largeFields != nil {
-		if err := l.storeSpecIfAwaited(ctx, id, submission, largeFields, response.Existed); err != nil {
+		if err := l.storeLargeSpecIfMissing(ctx, id, submission, largeFields, response.Existed); err != nil {
 			return response, err
 		}
 	}
@@ -92,7 +92,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if keyAction == retries.Continue || keyAction == retries.Wait {
 		err := l.retryKeyedJob(ctx, id, r, submission.Settings.RequestHash, response)
 		if api.CodeOf(err) == api.Conflict {
-			return l.completeJobOrRefusal(ctx, id, err)
+			return l.respondIfJobCompleted(ctx, id, err)
 		}
 		if err != nil {
 			return response, err
@@ -136,7 +136,7 @@ func (l *leader) submitToLedger(
 	ctx context.Context, submission ledger.JobSubmitted, incrementalRetry *preparedRetry, fitsInStore bool,
 ) (*pb.SubmitJobResponse, retries.Action, error) {
 	keyAction := retries.StartNew
-	response, err := callLoop(ctx, l, func() (response *pb.SubmitJobResponse, err error) {
+	response, err := runOnEventLoop(ctx, l, func() (response *pb.SubmitJobResponse, err error) {
 		// Reject only a new job. A repeated submission needs no space in the store.
 		if !fitsInStore && l.ledger.State().SubmissionKey(submission.Settings.User, submission.Key) == nil {
 			l.applyEvent(ledger.StoreFilled{})
@@ -144,31 +144,31 @@ func (l *leader) submitToLedger(
 		}
 
 		// Complete the event with what depends on the ledger's current state.
-		writer, err := l.firstJobInReplaceChain(submission.Settings)
+		firstJobID, err := l.firstJobInReplaceChain(submission.Settings)
 		if err != nil {
 			return nil, err
 		}
-		submission.Settings.WriterJob = uint64(writer)
-		if incrementalRetry != nil && l.isRetryUpToDate(incrementalRetry) {
+		submission.Settings.WriterJob = uint64(firstJobID)
+		if incrementalRetry != nil && l.isPreparedRetryCurrent(incrementalRetry) {
 			submission.RetryFirst = &incrementalRetry.JobRetried
 			l.getOrCreateJobEntry(incrementalRetry.Job).jobCache = jobCache{}
 		}
 
-		var result *ledger.Response
-		l.withNewJobSpan(ctx, func() { result = l.applyEvent(submission) })
-		if result.AlreadyExisted {
-			response, keyAction, err = l.resolveExistingKey(submission)
+		var ledgerResponse *ledger.Response
+		l.withNewJobSpan(ctx, func() { ledgerResponse = l.applyEvent(submission) })
+		if ledgerResponse.AlreadyExisted {
+			response, keyAction, err = l.resolveDuplicateJobKey(submission)
 			return response, err
 		}
-		if err := l.refusalToError(result); err != nil {
+		if err := l.refusalToError(ledgerResponse); err != nil {
 			return nil, err
 		}
 
-		view, err := l.buildJobView(result.Job)
+		view, err := l.buildJobView(ledgerResponse.Job)
 		if err != nil {
 			return nil, err
 		}
-		l.jobOwners.Store(result.Job, ownershipFromSettings(submission.Settings))
+		l.jobOwners.Store(ledgerResponse.Job, ownershipFromSettings(submission.Settings))
 		l.dispatcher.WhenDurable(func() {
 			l.logger.Info("job submitted",
 				"job", view.GetId(), "name", view.GetName(), "key", submission.Key, "user", submission.Settings.User)
@@ -181,14 +181,14 @@ func (l *leader) submitToLedger(
 	return response, keyAction, nil
 }
 
-// storeSpecIfAwaited writes the large fields of a submission to the store. If the job already existed, the earlier call
+// storeLargeSpecIfMissing writes the large fields of a submission to the store. If the job already existed, the earlier call
 // has probably stored them, so they are written only if the job is still waiting for exactly these fields.
-func (l *leader) storeSpecIfAwaited(
+func (l *leader) storeLargeSpecIfMissing(
 	ctx context.Context, id model.JobID, submission ledger.JobSubmitted, largeFields []byte, jobExisted bool,
 ) error {
 	if jobExisted {
-		isAwaited, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (bool, error) {
-			return sj.AwaitsUploads && proto.Equal(sj.Settings.SpecOverflow, submission.Settings.SpecOverflow), nil
+		isAwaited, err := runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) (bool, error) {
+			return job.AwaitsUploads && proto.Equal(job.Settings.SpecOverflow, submission.Settings.SpecOverflow), nil
 		})
 		if err != nil || !isAwaited {
 			return err
@@ -220,9 +220,9 @@ func (l *leader) firstJobInReplaceChain(settings *facts.JobSettings) (model.JobI
 	case replaced == nil:
 		return 0, l.jobNotFoundError(replacedID)
 	case wire.DecodeSpec(replaced.EncodedSpec).GetFollow() == nil:
-		return 0, rpc.Errorf(api.Invalid, "replaces: job %s does not follow its input, so it can't be replaced: submit the new job separately", l.jobIDs.format(replacedID))
+		return 0, rpc.Errorf(api.Invalid, "replaces: job %s does not follow its input, so it can't be replaced: submit the new job separately", l.idCodec.format(replacedID))
 	case !settings.IsStream:
-		return 0, rpc.Errorf(api.Invalid, "replaces: job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.jobIDs.format(replacedID))
+		return 0, rpc.Errorf(api.Invalid, "replaces: job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.idCodec.format(replacedID))
 	}
 	return cmp.Or(model.JobID(replaced.Settings.WriterJob), replacedID), nil
 }

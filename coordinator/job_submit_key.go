@@ -20,28 +20,28 @@ import (
 // repetition. A resend must be identical to the original request, whereas a repetition may continue a job that is not
 // complete. Package retries decides which action applies.
 
-// resolveExistingKey builds the response to a submission whose key is in use, and returns the action that remains to be
+// resolveDuplicateJobKey builds the response to a submission whose key is in use, and returns the action that remains to be
 // taken. It runs on the event loop.
-func (l *leader) resolveExistingKey(submission ledger.JobSubmitted) (*pb.SubmitJobResponse, retries.Action, error) {
+func (l *leader) resolveDuplicateJobKey(submission ledger.JobSubmitted) (*pb.SubmitJobResponse, retries.Action, error) {
 	key := l.ledger.State().SubmissionKey(submission.Settings.User, submission.Key)
 
 	// Describe the key's job. If the job is forgotten, only what the key has recorded is known about it.
-	forgotten := &pb.Job{Id: l.jobIDs.format(key.Job), User: key.User, State: pb.JobState_JOB_STATE_DONE}
+	forgotten := &pb.Job{Id: l.idCodec.format(key.Job), User: key.User, State: pb.JobState_JOB_STATE_DONE}
 	earlier := retries.Job{Status: forgotten, Identity: key.JobIdentity, Complete: key.JobSucceeded, Gone: true}
 	hasSameRequestID := key.RequestID != "" && key.RequestID == submission.Settings.RequestId
 	isResend := submission.IsTemporaryKey || hasSameRequestID
 	originalHash := key.RequestHash
-	if sj := l.ledger.State().Job(key.Job); sj != nil {
-		earlier = l.buildRetryInfo(sj)
-		if wasStartedByRequest(sj, submission.Settings.RequestId) {
+	if job := l.ledger.State().Job(key.Job); job != nil {
+		earlier = l.buildRetryInfo(job)
+		if wasStartedByRequest(job, submission.Settings.RequestId) {
 			isResend = true
-			originalHash = sj.Settings.RequestHash
+			originalHash = job.Settings.RequestHash
 		}
 	}
 
 	requestDiffers := originalHash != 0 && originalHash != submission.Settings.RequestHash
 	if isResend && requestDiffers {
-		return nil, retries.Refuse, rpc.Refusal(api.Invalid, note.RequestIDReused.New("job", l.jobIDs.format(key.Job)))
+		return nil, retries.Refuse, rpc.Refusal(api.Invalid, note.RequestIDReused.New("job", l.idCodec.format(key.Job)))
 	}
 
 	earlier.Key = submission.Key
@@ -50,7 +50,7 @@ func (l *leader) resolveExistingKey(submission ledger.JobSubmitted) (*pb.SubmitJ
 		trigger = retries.ByResend
 	}
 	// A temporary key doesn't record the job's identity. The requests' hashes, which were compared above, replace it.
-	if submission.IsTemporaryKey && key.IsTemporary {
+	if submission.IsTemporaryKey && key.IsClientGenerated {
 		earlier.Identity = submission.Settings.Identity
 	}
 	action, err := retries.Decide(trigger, submission.Settings.Identity, earlier)
@@ -67,7 +67,7 @@ func (l *leader) retryKeyedJob(
 	if err != nil {
 		return err
 	}
-	if prepared.wasJobLive || !api.Ended(response.Job.State) {
+	if prepared.wasJobUnfinished || !api.Ended(response.Job.State) {
 		response.ChangesIgnored = prepared.Revision != nil
 		return nil
 	}
@@ -78,11 +78,11 @@ func (l *leader) retryKeyedJob(
 	return err
 }
 
-// completeJobOrRefusal responds to a keyed submission whose job could not be continued. If the job has become complete
+// respondIfJobCompleted responds to a keyed submission whose job could not be continued. If the job has become complete
 // since the submission arrived, it returns that job. Otherwise it returns the refusal.
-func (l *leader) completeJobOrRefusal(ctx context.Context, id model.JobID, refusal error) (*pb.SubmitJobResponse, error) {
-	return callLoopWithJob(ctx, l, id, func(sj *state.Job) (*pb.SubmitJobResponse, error) {
-		job := l.buildRetryInfo(sj)
+func (l *leader) respondIfJobCompleted(ctx context.Context, id model.JobID, refusal error) (*pb.SubmitJobResponse, error) {
+	return runOnEventLoopWithJob(ctx, l, id, func(durableJob *state.Job) (*pb.SubmitJobResponse, error) {
+		job := l.buildRetryInfo(durableJob)
 		if !job.Complete {
 			return nil, refusal
 		}

@@ -17,7 +17,7 @@ type jobSubscriber struct {
 }
 
 // serveJobStream serves a client's stream about a job. It runs the parts of the handler in separate goroutines, as
-// serveUntilFirstReturns does. The subscriber is registered before the event loop serves any call from these parts, so
+// runHandlersUntilOneReturns does. The subscriber is registered before the event loop serves any call from these parts, so
 // they can't miss a change.
 //
 // The stream counts against the caller's share of the given budget. If that is l.readerBudget, the stream also delays
@@ -34,13 +34,13 @@ func (l *leader) serveJobStream(
 	sub := &jobSubscriber{
 		jobChanged:      make(chan struct{}, 1),
 		jobEnded:        make(chan struct{}, 1),
-		delaysJobExpiry: budget == l.readerBudget && !allowsStale(streamCtx),
+		delaysJobExpiry: budget == l.readerBudget && !allowsStaleReads(streamCtx),
 	}
 	healthyCtx := l.healthyPeriod.Load().ctx
 	if healthyCtx.Err() != nil {
 		return toClientError(context.Cause(healthyCtx))
 	}
-	queueCtx, stop := withCancelOn(streamCtx, healthyCtx)
+	queueCtx, stop := withCancelWhenDone(streamCtx, healthyCtx)
 	defer stop()
 	if err := l.enqueueForClient(queueCtx, func() { l.addSubscriber(id, sub) }); err != nil {
 		return toClientError(err)
@@ -52,7 +52,7 @@ func (l *leader) serveJobStream(
 	for i, part := range parts {
 		boundParts[i] = func(ctx context.Context) error { return part(ctx, sub) }
 	}
-	return l.serveUntilFirstReturns(streamCtx, healthyCtx, boundParts...)
+	return l.runHandlersUntilOneReturns(streamCtx, healthyCtx, boundParts...)
 }
 
 func (l *leader) addSubscriber(id model.JobID, s *jobSubscriber) {

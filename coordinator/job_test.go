@@ -265,7 +265,7 @@ func TestPlanning_PlanOnlyJobEndsWithoutResult(t *testing.T) {
 }
 
 func TestWatchJob_CoalescesUpdates(t *testing.T) {
-	withCoordinator(t, Config{MaxWatchers: 1}, func(w *testCoordinator) {
+	withCoordinator(t, Config{MaxJobWatchers: 1}, func(w *testCoordinator) {
 		const batches = 100
 		f := w.attach("w1", 1)
 		job := w.submitReadOnce("")
@@ -361,9 +361,9 @@ func TestJobKey_OnlyGeneratedKeyIsTemporary(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		w.submitReadOnce("")
 		w.submitReadOnce("chosen")
-		got, err := callInAnyTerm(w.ctx, w.c, func(o *eventLoop) [2]bool {
+		got, err := runOnEventLoopInAnyRole(w.ctx, w.c, func(o *eventLoop) [2]bool {
 			keys := o.leader.ledger.State().SubmissionKeys
-			return [2]bool{keys[0].IsTemporary, keys[1].IsTemporary}
+			return [2]bool{keys[0].IsClientGenerated, keys[1].IsClientGenerated}
 		})
 		if err != nil || got != [2]bool{true, false} {
 			t.Errorf("got %v, %v, want only the first key temporary", got, err)

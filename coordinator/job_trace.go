@@ -26,7 +26,7 @@ func (l *leader) withNewJobSpan(ctx context.Context, addJob func()) {
 	for _, traceParent := range metadata.ValueFromIncomingContext(ctx, telemetry.TraceParentHeader) {
 		ctx = telemetry.WithTraceParent(ctx, traceParent)
 	}
-	ctx, span := telemetry.StartSpan(ctx, "job", attribute.String("millrace.job", l.jobIDs.format(nextID)))
+	ctx, span := telemetry.StartSpan(ctx, "job", attribute.String("millrace.job", l.idCodec.format(nextID)))
 	if traceParent := telemetry.TraceParent(ctx); traceParent != "" {
 		l.getOrCreateJobEntry(nextID).trace = jobTrace{span: span, traceParent: traceParent}
 	}

@@ -114,13 +114,13 @@ func (l *leader) checkUploadsArrived(ctx context.Context, id model.JobID) error 
 // loadExpectedUploads returns the files that a job is waiting for. It returns nil if the job is not waiting for
 // uploads.
 func (l *leader) loadExpectedUploads(ctx context.Context, id model.JobID) ([]*pb.Upload, error) {
-	listed, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (*workpb.JobContext, error) {
-		if !sj.AwaitsUploads || sj.Phase.HasEnded() {
+	listed, err := runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) (*workpb.JobContext, error) {
+		if !job.AwaitsUploads || job.Phase.HasEnded() {
 			return nil, nil
 		}
 		j := l.getOrCreateJobEntry(id)
-		j.cacheUploads(sj)
-		return &workpb.JobContext{Uploads: j.uploads, Overflow: sj.SpecOverflow()}, nil
+		j.cacheUploads(job)
+		return &workpb.JobContext{Uploads: j.uploads, Overflow: job.LargeSpecFieldsObject()}, nil
 	})
 	if err != nil {
 		return nil, err
@@ -129,7 +129,7 @@ func (l *leader) loadExpectedUploads(ctx context.Context, id model.JobID) ([]*pb
 	// A long list of uploads is kept in the store.
 	listed, err = l.c.overflowReader.Context(ctx, listed)
 	if errors.Is(err, store.ErrDamaged) {
-		return nil, rpc.Errorf(api.Conflict, "job %s: %v; submit it again", l.jobIDs.format(id), err)
+		return nil, rpc.Errorf(api.Conflict, "job %s: %v; submit it again", l.idCodec.format(id), err)
 	}
 	return listed.GetUploads(), retryableStoreError(err)
 }
@@ -139,16 +139,16 @@ func usedUploadIndexes(files []*pb.Upload) (used []int) {
 	latest := output.LatestPrograms(files)
 	for i, f := range files {
 		if !f.GetProgram() || latest[f.GetName()] == i {
-			used = append(used, contentIndex(files, i))
+			used = append(used, originalUploadIndex(files, i))
 		}
 	}
 	slices.Sort(used)
 	return slices.Compact(used)
 }
 
-// contentIndex returns the index of the upload that holds the content of files[i]. This is i, unless the file is a
+// originalUploadIndex returns the index of the upload that holds the content of files[i]. This is i, unless the file is a
 // duplicate.
-func contentIndex(files []*pb.Upload, i int) int {
+func originalUploadIndex(files []*pb.Upload, i int) int {
 	if sameAs := int(files[i].GetSameAs()); sameAs != 0 {
 		return sameAs - 1
 	}

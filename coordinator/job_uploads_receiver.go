@@ -69,11 +69,11 @@ func (u *uploadReceiver) storeFile(ctx context.Context, _ *jobSubscriber) error 
 		return err
 	}
 	if files == nil {
-		return rpc.Errorf(api.Conflict, "job %s waits for no files: it has them all, or has ended", u.l.jobIDs.format(u.job))
+		return rpc.Errorf(api.Conflict, "job %s waits for no files: it has them all, or has ended", u.l.idCodec.format(u.job))
 	}
 
 	if u.programName != "" {
-		u.fileIndex = latestProgramIndex(files, u.programName)
+		u.fileIndex = latestProgramUploadIndex(files, u.programName)
 	}
 	isDeclared := int(u.fileIndex) < len(files)
 	isDuplicate := isDeclared && files[u.fileIndex].GetSameAs() > 0
@@ -81,19 +81,19 @@ func (u *uploadReceiver) storeFile(ctx context.Context, _ *jobSubscriber) error 
 		return nil // another upload has the same content as this program
 	}
 	if !isDeclared || isDuplicate {
-		return rpc.Errorf(api.Invalid, "job %s waits for no upload %d", u.l.jobIDs.format(u.job), u.fileIndex)
+		return rpc.Errorf(api.Invalid, "job %s waits for no upload %d", u.l.idCodec.format(u.job), u.fileIndex)
 	}
 	u.file = files[u.fileIndex]
 
 	name := output.UploadName(uint64(u.job), int(u.fileIndex))
-	if kept, err := u.keepOrDeleteExisting(ctx, name); kept || err != nil {
+	if kept, err := u.reuseOrDeleteStoredUpload(ctx, name); kept || err != nil {
 		return retryableStoreError(err)
 	}
 	err = u.l.c.config.Store.Create(ctx, name, output.FrameUpload(output.VerifyUpload(u.file, u)))
 	// If the job has ended meanwhile, repeat its cleanup, which may have run before this object existed.
 	u.l.enqueueUncancellable(func() {
-		if j := u.l.ledger.State().Job(u.job); j == nil || (j.Phase.HasEnded() && !j.CanReopen()) {
-			u.l.housekeeper.enqueueDeletion(deletion{objects: []string{name}})
+		if j := u.l.ledger.State().Job(u.job); j == nil || (j.Phase.HasEnded() && !j.CanBeRetried()) {
+			u.l.housekeeper.enqueueDeletion(objectDeletion{objects: []string{name}})
 		}
 	})
 
@@ -108,9 +108,9 @@ func (u *uploadReceiver) storeFile(ctx context.Context, _ *jobSubscriber) error 
 	return retryableStoreError(err)
 }
 
-// latestProgramIndex returns the index of the latest upload of the named program. It returns len(files) if there is no
+// latestProgramUploadIndex returns the index of the latest upload of the named program. It returns len(files) if there is no
 // such upload.
-func latestProgramIndex(files []*pb.Upload, name string) uint32 {
+func latestProgramUploadIndex(files []*pb.Upload, name string) uint32 {
 	for i, f := range slices.Backward(files) {
 		if f.GetProgram() && f.GetName() == name {
 			return uint32(i)
@@ -119,9 +119,9 @@ func latestProgramIndex(files []*pb.Upload, name string) uint32 {
 	return uint32(len(files))
 }
 
-// keepOrDeleteExisting handles an object that an earlier call has stored, for example because its response was lost. It
+// reuseOrDeleteStoredUpload handles an object that an earlier call has stored, for example because its response was lost. It
 // keeps the object if it has the declared content, and deletes it otherwise.
-func (u *uploadReceiver) keepOrDeleteExisting(ctx context.Context, name string) (kept bool, err error) {
+func (u *uploadReceiver) reuseOrDeleteStoredUpload(ctx context.Context, name string) (kept bool, err error) {
 	err = u.verifyStoredObject(ctx, name)
 	switch {
 	case err == nil:
@@ -129,7 +129,7 @@ func (u *uploadReceiver) keepOrDeleteExisting(ctx context.Context, name string) 
 	case errors.Is(err, store.ErrMissing):
 		return false, nil
 	case errors.Is(err, output.ErrUploadDiffers), errors.Is(err, store.ErrDamaged):
-		u.l.logger.Warn("replacing a stored upload whose content differs", "job", u.l.jobIDs.format(u.job), "object", name)
+		u.l.logger.Warn("replacing a stored upload whose content differs", "job", u.l.idCodec.format(u.job), "object", name)
 		return false, u.l.c.config.Store.Delete(ctx, name)
 	}
 	return false, err
@@ -154,7 +154,7 @@ func (u *uploadReceiver) verifyStoredObject(ctx context.Context, name string) er
 func (u *uploadReceiver) failWhenJobEnds(ctx context.Context, sub *jobSubscriber) error {
 	select {
 	case <-sub.jobEnded:
-		return rpc.Errorf(api.Conflict, "job %s has ended, and takes no more files", u.l.jobIDs.format(u.job))
+		return rpc.Errorf(api.Conflict, "job %s has ended, and takes no more files", u.l.idCodec.format(u.job))
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}

@@ -37,9 +37,9 @@ type watchUpdate struct {
 // jobWatchers are the WatchJob streams of one job. Only the event loop uses them.
 type jobWatchers struct {
 	// streams has a channel for each stream. The channel holds the newest update that the stream has not sent yet.
-	streams           map[chan watchUpdate]struct{}
-	earliestUpdateAt  model.Time // the earliest time of the next update
-	isUpdateScheduled bool       // a timer will publish the next update
+	streams             map[chan watchUpdate]struct{}
+	nextUpdateAllowedAt model.Time // the earliest time of the next update
+	isUpdateScheduled   bool       // a timer will publish the next update
 }
 
 // streamJobUpdates sends a job's updates until the job has ended.
@@ -56,7 +56,7 @@ func (l *leader) streamJobUpdates(ctx context.Context, id model.JobID, stream gr
 			delete(j.watchers.streams, updates)
 		}
 	})
-	update, err := callLoop(ctx, l, func() (watchUpdate, error) {
+	update, err := runOnEventLoop(ctx, l, func() (watchUpdate, error) {
 		if j, err := l.lookUpJobEntry(id); err == nil {
 			j.watchers.add(updates, l.now)
 		}
@@ -90,7 +90,7 @@ func (u watchUpdate) send(ctx context.Context, stream grpc.ServerStream) error {
 	}
 
 	written := make(chan struct{})
-	if err := stream.SendMsg(&rawproto.TrackedMessage{Data: data, OnWritten: func() { close(written) }}); err != nil {
+	if err := stream.SendMsg(&rawproto.MessageWithCallback{Data: data, OnWritten: func() { close(written) }}); err != nil {
 		return err
 	}
 	select {
@@ -104,14 +104,14 @@ func (u watchUpdate) send(ctx context.Context, stream grpc.ServerStream) error {
 func (w *jobWatchers) add(stream chan watchUpdate, now model.Time) {
 	if len(w.streams) == 0 {
 		w.streams = map[chan watchUpdate]struct{}{}
-		w.earliestUpdateAt = now.Add(minWatchUpdateInterval)
+		w.nextUpdateAllowedAt = now.Add(minWatchUpdateInterval)
 	}
 	w.streams[stream] = struct{}{}
 }
 
 // buildWatchUpdate returns the current view of a job.
 func (l *leader) buildWatchUpdate(id model.JobID) watchUpdate {
-	finishView, err := l.prepareViewWithAdvice(id)
+	finishView, err := l.prepareJobViewWithAdvice(id)
 	if err != nil {
 		return watchUpdate{encode: func() ([]byte, error) { return nil, err }}
 	}
@@ -127,7 +127,7 @@ func (l *leader) scheduleWatchUpdate(j *jobEntry) {
 		return
 	}
 	w.isUpdateScheduled = true
-	time.AfterFunc(w.earliestUpdateAt.Sub(l.now), func() {
+	time.AfterFunc(w.nextUpdateAllowedAt.Sub(l.now), func() {
 		l.enqueueUncancellable(func() {
 			w.isUpdateScheduled = false
 			l.publishWatchUpdate(j)
@@ -141,7 +141,7 @@ func (l *leader) publishWatchUpdate(j *jobEntry) {
 	if len(j.watchers.streams) == 0 {
 		return
 	}
-	j.watchers.earliestUpdateAt = l.now.Add(minWatchUpdateInterval)
+	j.watchers.nextUpdateAllowedAt = l.now.Add(minWatchUpdateInterval)
 	update := l.buildWatchUpdate(j.id)
 	streams := slices.Collect(maps.Keys(j.watchers.streams))
 

@@ -111,7 +111,7 @@ func TestWatchJob_SlowWatcherSkipsUpdates(t *testing.T) {
 
 // Many watches that start at once can use up the budget of open calls for a moment.
 func TestWatchJob_ClientRetriesAtWatcherLimit(t *testing.T) {
-	withCoordinator(t, Config{MaxWatchers: 1}, func(w *testCoordinator) {
+	withCoordinator(t, Config{MaxJobWatchers: 1}, func(w *testCoordinator) {
 		id := w.submitReadOnce("").GetId()
 		ctx, cancel := context.WithTimeout(w.ctx, time.Second)
 		defer cancel()

@@ -36,21 +36,21 @@ import (
 type leader struct {
 	c      *Coordinator
 	logger *slog.Logger
-	// termCtx is cancelled when the term ends. Its cause is the error to return to calls.
-	termCtx   context.Context
-	endTerm   context.CancelCauseFunc
-	jobIDs    jobIDCodec
-	jobOwners sync.Map // maps each model.JobID to its ownership
+	// leaderTermCtx is cancelled when the term ends. Its cause is the error to return to calls.
+	leaderTermCtx context.Context
+	endLeaderTerm context.CancelCauseFunc
+	idCodec       jobIDCodec
+	jobOwners     sync.Map // maps each model.JobID to its ownership
 	// bookmarkOwners caches the owners of the bookmarks that workers have accessed, by bookmark ID.
 	bookmarkOwners sync.Map
 	// jobSecrets maps a model.JobID to its mask.Secrets. It caches the secrets of the jobs that a web page has
 	// shown.
-	jobSecrets    sync.Map
-	housekeeper   *housekeeper
-	termFence     model.Fence // this log and term, with no lease number
-	logName       gossip.LogName
-	healthyPeriod atomic.Pointer[healthyPeriod]
-	relayPairs    relay.Server
+	jobSecrets      sync.Map
+	housekeeper     *storeHousekeeper
+	leaderTermFence model.Fence // this log and term, with no lease number
+	logName         gossip.LogName
+	healthyPeriod   atomic.Pointer[leaderHealthyPeriod]
+	relayServer     relay.Server
 
 	ledger          *ledger.Ledger
 	now             model.Time // the ledger's time
@@ -62,14 +62,14 @@ type leader struct {
 
 	sessions map[model.WorkerID]*session
 	// attachingSession is the session that is being attached. It is set while the ledger handles the Attach message.
-	attachingSession *session
-	sessionsToFlush  []*session // the sessions with unsent orders
-	workerInfos      workerTable
-	hostMachines     hostMachines
-	usageHistory     usageHistory
-	workerCrashCount int64                    // worker crashes in this term
-	refusalLogLimit  connlimit.LogLimit       // limits log lines, since a refused worker keeps retrying
-	gossipMembers    map[string]gossip.Member // shared with eventLoop
+	attachingSession       *session
+	sessionsToFlush        []*session // the sessions with unsent orders
+	workerInfos            workerTable
+	machinesByHostName     machinesByHostName
+	slotUsageHistory       slotUsageHistory
+	workerCrashCount       int64                    // worker crashes in this term
+	sessionRefusalLogLimit connlimit.LogLimit       // limits log lines, since a refused worker keeps retrying
+	gossipMembers          map[string]gossip.Member // shared with eventLoop
 
 	jobs map[model.JobID]*jobEntry
 	// Limits for streams that watch jobs, read results and upload files.
@@ -79,39 +79,39 @@ type leader struct {
 // newLeader builds a ledger from the replica's state, and begins the given term with it.
 func newLeader(loop *eventLoop, leading consensus.BecameLeader) *leader {
 	config := &loop.c.config
-	inherited := loop.replica.State
+	inherited := loop.standbyReplica.State
 	logID := model.LogID(binary.BigEndian.Uint64(leading.LogName[:]))
 	term := model.Term(leading.Term)
 
 	l := &leader{
-		c:             loop.c,
-		logger:        loop.logger,
-		jobIDs:        jobIDCodec{prefix: cmp.Or(config.JobIDPrefix, newJobIDCodec(leading.LogName).prefix)},
-		termFence:     model.Fence{LogID: logID, Term: term},
-		logName:       leading.LogName,
-		wakeTimer:     loop.wakeTimer,
-		sessions:      make(map[model.WorkerID]*session),
-		workerInfos:   workerTable{},
-		gossipMembers: loop.gossipMembers,
-		jobs:          make(map[model.JobID]*jobEntry),
+		c:               loop.c,
+		logger:          loop.logger,
+		idCodec:         jobIDCodec{prefix: cmp.Or(config.JobIDPrefix, newJobIDCodec(leading.LogName).prefix)},
+		leaderTermFence: model.Fence{LogID: logID, Term: term},
+		logName:         leading.LogName,
+		wakeTimer:       loop.wakeTimer,
+		sessions:        make(map[model.WorkerID]*session),
+		workerInfos:     workerTable{},
+		gossipMembers:   loop.gossipMembers,
+		jobs:            make(map[model.JobID]*jobEntry),
 
-		watcherBudget:  admission.NewBudget(int64(config.MaxWatchers), "too many calls watch jobs"),
-		readerBudget:   admission.NewBudget(int64(config.MaxReaders), "too many calls read results"),
-		uploaderBudget: admission.NewBudget(int64(config.MaxReaders), "too many calls upload files"),
+		watcherBudget:  admission.NewBudget(int64(config.MaxJobWatchers), "too many calls watch jobs"),
+		readerBudget:   admission.NewBudget(int64(config.MaxResultReaders), "too many calls read results"),
+		uploaderBudget: admission.NewBudget(int64(config.MaxResultReaders), "too many calls upload files"),
 	}
 	for _, job := range inherited.Jobs {
 		l.jobOwners.Store(job.ID, ownershipFromSettings(job.Settings))
 	}
-	l.termCtx, l.endTerm = context.WithCancelCause(context.Background())
-	l.housekeeper = newHousekeeper(l)
-	l.healthyPeriod.Store(newHealthyPeriod(l.termCtx))
+	l.leaderTermCtx, l.endLeaderTerm = context.WithCancelCause(context.Background())
+	l.housekeeper = newStoreHousekeeper(l)
+	l.healthyPeriod.Store(newHealthyPeriod(l.leaderTermCtx))
 
 	// Count the durable facts before the new ledger, which modifies the inherited state, can add its own.
 	durableFacts := inherited.FactCount
 	l.ledger = ledger.New(config.ledgerConfig(), inherited, logID, term, loop.c.wallTimeIgnoringForwardJumps())
 	var durableLog dispatch.Log // must be a nil interface, and not a nil pointer, if there is no log
-	if loop.log != nil {
-		durableLog = loop.log
+	if loop.durableLog != nil {
+		durableLog = loop.durableLog
 	}
 	l.dispatcher = dispatch.New(l.ledger, durableFacts, durableLog, l)
 

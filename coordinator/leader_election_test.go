@@ -72,7 +72,7 @@ func TestElection_IsolatedLeaderIsReplacedOnce(t *testing.T) {
 			leader.attach("w1", 1) // the session stays open, but falls silent
 			s.isSlow.Store(isStoreSlow)
 			for range 15 {
-				if standby.c.routing.Load().rejectErr != nil {
+				if standby.c.callRouting.Load().rejectErr != nil {
 					standby.openSession()
 				}
 				time.Sleep(time.Second)
@@ -101,7 +101,7 @@ func TestElection_UnknownStandbyCausesOnlyTwoTakeovers(t *testing.T) {
 	})
 }
 
-func TestHeartbeats_LastUntilStandbyLeaves(t *testing.T) {
+func TestLeaderHeartbeats_ContinueUntilStandbyLeaves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
 		w := newTestCoordinator(t, &fakeNetwork{}, durableConfig(s, secondAddress))
@@ -128,7 +128,7 @@ func TestHeartbeats_LastUntilStandbyLeaves(t *testing.T) {
 	})
 }
 
-func TestHeartbeats_EndAfterHandover(t *testing.T) {
+func TestLeaderHeartbeats_StopAfterHandover(t *testing.T) {
 	inPartition(t, store.NewMemory(), func(leader, standby *testCoordinator) {
 		leader.stop()
 		standby.c.ObserveMember(coordinatorMember(firstAddress, 1, gossip.Left))

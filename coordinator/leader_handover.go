@@ -31,8 +31,8 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordina
 	}
 
 	c := s.c
-	// callLoopAsLeader also writes a log entry, which the standby must then read.
-	peers, err := callLoopAsLeader(ctx, c, func(*leader) ([]string, error) { return c.loop.livePeerAddresses(), nil })
+	// runOnEventLoopAsLeader also writes a log entry, which the standby must then read.
+	peers, err := runOnEventLoopAsLeader(ctx, c, func(*leader) ([]string, error) { return c.loop.livePeerAddresses(), nil })
 	if err != nil {
 		return nil, err
 	}
@@ -65,12 +65,12 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordina
 // fewer. No decision depends on it.
 type handoverStatus struct {
 	previousLeaderAddress string // the address of the leader that this coordinator last stood by for
-	isLatestChange        bool   // that leader's orderly exit is the latest change among the coordinators
+	wasLastChangeHandover bool   // that leader's orderly exit is the latest change among the coordinators
 }
 
-// recordHandover updates loop.handover with a change that gossip reports. It compares m with the previous state, so it
+// recordLeaderHandover updates loop.handover with a change that gossip reports. It compares m with the previous state, so it
 // must be called before m is saved in loop.gossipMembers.
-func (loop *eventLoop) recordHandover(m gossip.Member) {
+func (loop *eventLoop) recordLeaderHandover(m gossip.Member) {
 	knownIncarnation := loop.gossipMembers[m.Name].Incarnation
 	if m.Role != gossip.Coordinator || m.Incarnation < knownIncarnation {
 		return
@@ -79,11 +79,11 @@ func (loop *eventLoop) recordHandover(m gossip.Member) {
 	joined := m.State == gossip.Alive && m.Incarnation > knownIncarnation
 	switch {
 	case m.State == gossip.Left:
-		loop.handover.isLatestChange = slices.Contains(m.GRPCAddresses, loop.handover.previousLeaderAddress)
+		loop.handover.wasLastChangeHandover = slices.Contains(m.GRPCAddresses, loop.handover.previousLeaderAddress)
 	case joined && loop.leader != nil:
 		loop.handover = handoverStatus{} // if the previous leader has returned, it is now an ordinary standby
 	case joined || m.State == gossip.Dead:
-		loop.handover.isLatestChange = false
+		loop.handover.wasLastChangeHandover = false
 	}
 }
 

@@ -107,7 +107,7 @@ func TestDrainCoordinator_SkipsDeposedLeader(t *testing.T) {
 		defer second.close()
 		second.c.ObserveMember(coordinatorMember(firstAddress, 0, gossip.Alive))
 		synctest.Wait()
-		second.c.enqueueInAnyTerm(second.c.loop.claimNextTerm)
+		second.c.enqueueInAnyRole(second.c.loop.claimNextLeaderTerm)
 		second.submitReadOnce("")
 		client, err := api.Dial(firstAddress+","+secondAddress, api.WithGRPC(net.options()...))
 		must.OK(first, err)

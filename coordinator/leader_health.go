@@ -39,9 +39,9 @@ var errEventLoopHung = rpc.Errorf(api.Unavailable, "the coordinator has made no 
 
 // watchdog is the state that the event loop shares with runWatchdog.
 type watchdog struct {
-	pulse        chan struct{} // holds a token that wakes an idle event loop
-	madeProgress atomic.Bool   // the event loop has made progress since the last pulse
-	hangDetected atomic.Bool   // the watchdog has declared a hang, and the event loop has not noticed yet
+	wakeEventLoop     chan struct{} // holds a token that wakes an idle event loop
+	hasLoopProgressed atomic.Bool   // the event loop has made progress since the last pulse
+	hangDetected      atomic.Bool   // the watchdog has declared a hang, and the event loop has not noticed yet
 }
 
 // setHealth reports a service's state to health checks.
@@ -67,9 +67,9 @@ func (c *Coordinator) runWatchdog(ctx context.Context) {
 			return
 		}
 
-		l := c.routing.Load().leader
+		l := c.callRouting.Load().leader
 		missed++
-		madeProgress := c.watchdog.madeProgress.Swap(false)
+		madeProgress := c.watchdog.hasLoopProgressed.Swap(false)
 		if madeProgress || l == nil {
 			missed = 0
 		}
@@ -80,7 +80,7 @@ func (c *Coordinator) runWatchdog(ctx context.Context) {
 		if missed == maxMissedPulses { // log in a goroutine: a blocked logger may be the cause of the hang
 			c.goroutines.tryGo(func() { l.logger.Error("the leader makes no progress: calls are refused, and a standby may take over") })
 		}
-		trySignal(c.watchdog.pulse)
+		trySignal(c.watchdog.wakeEventLoop)
 	}
 }
 
@@ -91,7 +91,7 @@ func (c *Coordinator) markLeaderHung(l *leader) {
 	c.setHealth(leaderHealthService, false)
 	c.setHealth(processHealthService, false)
 	redirect := *errEventLoopHung
-	redirect.Leader = findNewerLeader(slices.Values(c.config.GossipMembers()), l.logName, uint64(l.termFence.Term))
+	redirect.Leader = findNewerLeader(slices.Values(c.config.GossipMembers()), l.logName, uint64(l.leaderTermFence.Term))
 	l.resetHealthyPeriod(&redirect)
 	c.watchdog.hangDetected.Store(true)
 }
@@ -100,17 +100,17 @@ func (c *Coordinator) markLeaderHung(l *leader) {
 // may have taken over. So after a hang, the leader delays its grants and refuses calls until it has written a log
 // entry.
 func (loop *eventLoop) resetWatchdog() {
-	loop.c.watchdog.madeProgress.Store(true)
+	loop.c.watchdog.hasLoopProgressed.Store(true)
 	if wasHung := loop.c.watchdog.hangDetected.Swap(false); !wasHung {
 		return
 	}
 
 	loop.c.setHealth(processHealthService, true)
 	if l := loop.leader; l != nil {
-		l.setStallError(errEventLoopHung)
+		l.setStoreOutageError(errEventLoopHung)
 		l.dispatcher.WhenDurable(func() {
 			loop.logger.Info("the leader makes progress again")
-			loop.setStallError(loop.stallErr)
+			loop.setStoreOutageError(loop.storeOutageErr)
 		})
 	}
 }

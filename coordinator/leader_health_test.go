@@ -19,7 +19,7 @@ import (
 // hangEventLoop blocks the event loop until the returned function is called.
 func (w *testCoordinator) hangEventLoop() (wake func()) {
 	hanging, wake := context.WithCancel(w.ctx)
-	w.c.enqueueInAnyTerm(func() { <-hanging.Done() })
+	w.c.enqueueInAnyRole(func() { <-hanging.Done() })
 	synctest.Wait()
 	return wake
 }
@@ -36,7 +36,7 @@ func (w *testCoordinator) isServing(service string) bool {
 func withLeaderAnnouncement(config Config, to *atomic.Pointer[gossip.Member]) Config {
 	config.OnLeadershipChange = func(term uint64, log gossip.LogName) {
 		m := coordinatorMember(config.Address, term, gossip.Alive)
-		m.LogName = log
+		m.LeaderLogName = log
 		to.Store(&m)
 	}
 	return config
@@ -85,7 +85,7 @@ func TestWatchdog_HungLeaderIsReplaced(t *testing.T) {
 		f.sendCredit(1)
 		synctest.Wait()
 		for len(first.c.inbox) < inboxCapacity-1 {
-			first.c.enqueueInAnyTerm(func() {})
+			first.c.enqueueInAnyRole(func() {})
 		}
 		_, err = client.Pause(first.ctx, id)
 		must.OK(first, err)
@@ -171,7 +171,7 @@ func TestWatchdog_SlowCoordinatorsStayHealthy(t *testing.T) {
 		healthy := second.isServing("")
 		wake()
 		for range 10 {
-			first.c.enqueueInAnyTerm(func() { time.Sleep(8 * time.Second) })
+			first.c.enqueueInAnyRole(func() { time.Sleep(8 * time.Second) })
 		}
 		first.submitReadOnce("")
 		if got, err := first.client.DescribeCoordinator(first.ctx); err != nil || !got.GetIsLeader() || got.GetTerm() != 1 || !healthy {
@@ -199,7 +199,7 @@ func TestEventLoop_WorkersCannotStarveClients(t *testing.T) {
 		answers := make(chan error, maxQueuedCalls)
 		for range maxQueuedCalls {
 			go func() {
-				_, err := callLoop(withAllowStale(w.ctx, true), l, func() (bool, error) { return true, nil })
+				_, err := runOnEventLoop(withStaleReadsAllowed(w.ctx, true), l, func() (bool, error) { return true, nil })
 				answers <- err
 			}()
 		}

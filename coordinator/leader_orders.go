@@ -23,21 +23,21 @@ func (l *leader) ExecuteOrder(order ledger.Order) {
 	case ledger.Grant:
 		l.sendGrant(o)
 	case ledger.AcknowledgeOutcome:
-		if out := l.pendingMessageFor(o.Worker, o.Session); out != nil {
+		if out := l.getOrCreatePendingMessage(o.Worker, o.Session); out != nil {
 			out.Acks = append(out.Acks, &workpb.OutcomeAck{Fence: o.Fence.Proto(), RefusalReason: o.RefusalReason})
 		}
 	case ledger.Revoke:
-		if out := l.pendingMessageFor(o.Worker, o.Session); out != nil {
+		if out := l.getOrCreatePendingMessage(o.Worker, o.Session); out != nil {
 			revoke := &workpb.Revoke{Fence: o.Fence.Proto(), OnlyIfQueued: o.OnlyIfQueued, Reason: o.Reason}
 			out.Revokes = append(out.Revokes, revoke)
 		}
 	case ledger.PermitCalls:
-		if out := l.pendingMessageFor(o.Worker, o.Session); out != nil {
+		if out := l.getOrCreatePendingMessage(o.Worker, o.Session); out != nil {
 			permits := &workpb.RatePermits{Job: uint64(o.Job), Step: o.Step, Calls: uint32(o.Calls)}
 			out.GrantedPermits = append(out.GrantedPermits, permits)
 		}
 	case ledger.ReportLostBatch:
-		l.logger.Warn("batch lost", "job", l.jobIDs.format(o.Job), "batch", o.Batch, "attempt", o.Attempt,
+		l.logger.Warn("batch lost", "job", l.idCodec.format(o.Job), "batch", o.Batch, "attempt", o.Attempt,
 			"worker", string(o.Worker), "reason", o.Reason)
 
 	// Workers and their sessions.
@@ -65,12 +65,12 @@ func (l *leader) ExecuteOrder(order ledger.Order) {
 	// Outputs on the workers' disks.
 	case ledger.MigrateOutputs:
 		l.logger.Warn("a worker can't exchange outputs with another worker, which moves them to the store: check --exchange-port and the firewalls of both",
-			"reporter", string(o.ReportedBy), "worker", string(o.Worker), "job", l.jobIDs.format(o.Job))
-		if out := l.pendingMessageFor(o.Worker, o.Session); out != nil {
+			"reporter", string(o.ReportedBy), "worker", string(o.Worker), "job", l.idCodec.format(o.Job))
+		if out := l.getOrCreatePendingMessage(o.Worker, o.Session); out != nil {
 			out.JobsToMigrate = append(out.JobsToMigrate, uint64(o.Job))
 		}
 	case ledger.RepairOutput:
-		if out := l.pendingMessageFor(o.Worker, o.Session); out != nil {
+		if out := l.getOrCreatePendingMessage(o.Worker, o.Session); out != nil {
 			out.ObjectsToRepair = append(out.ObjectsToRepair, o.Object)
 		}
 	case ledger.DropShuffleCopy:
@@ -80,7 +80,7 @@ func (l *leader) ExecuteOrder(order ledger.Order) {
 
 	// Objects in the store.
 	case ledger.SpillOutputs:
-		l.housekeeper.spillOutputs(o)
+		l.housekeeper.spillInlineOutputsToStore(o)
 	default:
 		l.housekeeper.handleCleanupOrder(order)
 	}
@@ -89,7 +89,7 @@ func (l *leader) ExecuteOrder(order ledger.Order) {
 // dropLocalOutputs orders a worker to delete outputs from its disk, if the worker is attached.
 func (l *leader) dropLocalOutputs(worker model.WorkerID, objects ...string) {
 	if s := l.sessions[worker]; s != nil {
-		out := l.pendingMessageFor(worker, s.id)
+		out := l.getOrCreatePendingMessage(worker, s.id)
 		out.LocalOutputsToDrop = append(out.LocalOutputsToDrop, objects...)
 	}
 }
@@ -97,29 +97,29 @@ func (l *leader) dropLocalOutputs(worker model.WorkerID, objects ...string) {
 // acknowledgeHeartbeat answers a heartbeat. If the store probe was created after the worker attached, the answer also
 // names the probe.
 func (l *leader) acknowledgeHeartbeat(o ledger.AcknowledgeHeartbeat) {
-	out := l.pendingMessageFor(o.Worker, o.Session)
+	out := l.getOrCreatePendingMessage(o.Worker, o.Session)
 	if out == nil {
 		return
 	}
 	out.AckedHeartbeat = o.Sequence
 
 	s := l.sessions[o.Worker]
-	if probe := l.c.currentStoreProbe(); s.sentStoreProbe != probe {
-		s.sentStoreProbe = probe
+	if probe := l.c.currentStoreProbeObject(); s.sentStoreProbeObject != probe {
+		s.sentStoreProbeObject = probe
 		out.StoreProbe = probe
 	}
 }
 
 func (l *leader) sendDrainOrder(o ledger.DrainWorker) {
-	if out := l.pendingMessageFor(o.Worker, o.Session); out != nil {
+	if out := l.getOrCreatePendingMessage(o.Worker, o.Session); out != nil {
 		out.Drain = true
 		out.DrainTimeout = durationpb.New(o.Timeout)
 	}
 }
 
-// pendingMessageFor returns the message that collects a session's next orders, or nil if the session has ended. Orders
+// getOrCreatePendingMessage returns the message that collects a session's next orders, or nil if the session has ended. Orders
 // for an ended session can be dropped, because the worker catches up when it attaches again.
-func (l *leader) pendingMessageFor(worker model.WorkerID, sessionID model.SessionID) *workpb.SessionResponse {
+func (l *leader) getOrCreatePendingMessage(worker model.WorkerID, sessionID model.SessionID) *workpb.SessionResponse {
 	s := l.sessions[worker]
 	if s == nil || s.id != sessionID {
 		return nil

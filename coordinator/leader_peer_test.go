@@ -38,8 +38,8 @@ func TestDialPeer_IgnoresHTTPSProxy(t *testing.T) {
 }
 
 // A coordinator redirects only to a leader of its own log, and to none before it has read the log's name.
-func TestFailover_RedirectsOnlyToLeaderOfSameLog(t *testing.T) {
-	members := []gossip.Member{{Role: gossip.Coordinator, State: gossip.Alive, LogName: gossip.LogName{1}, Term: 9, GRPCAddresses: []string{secondAddress}}}
+func TestFailover_RedirectsOnlyToLeaderOfSameCluster(t *testing.T) {
+	members := []gossip.Member{{Role: gossip.Coordinator, State: gossip.Alive, LeaderLogName: gossip.LogName{1}, LeaderTerm: 9, GRPCAddresses: []string{secondAddress}}}
 	for log, want := range map[gossip.LogName]string{{}: "", {1}: secondAddress, {2}: ""} {
 		if got := findNewerLeader(slices.Values(members), log, 0); got != want {
 			t.Errorf("log %x: got %q, want %q", log, got, want)

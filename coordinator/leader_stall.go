@@ -13,21 +13,21 @@ import (
 // waiting: calls and streams end with UNAVAILABLE, and the clients retry. Workers keep their sessions until gossip
 // names a new leader.
 
-// healthyPeriod is a part of a term during which the store works and the event loop makes progress. Its context is
+// leaderHealthyPeriod is a part of a term during which the store works and the event loop makes progress. Its context is
 // cancelled when the period or the term ends. The context's cause is the error to return to calls.
-type healthyPeriod struct {
+type leaderHealthyPeriod struct {
 	ctx context.Context
 	end context.CancelCauseFunc
 }
 
-func newHealthyPeriod(term context.Context) *healthyPeriod {
+func newHealthyPeriod(term context.Context) *leaderHealthyPeriod {
 	ctx, end := context.WithCancelCause(term)
-	return &healthyPeriod{ctx: ctx, end: end}
+	return &leaderHealthyPeriod{ctx: ctx, end: end}
 }
 
-// setStallError tells the dispatcher that the store is failing, and fails the leader's calls with cause. A nil cause
+// setStoreOutageError tells the dispatcher that the store is failing, and fails the leader's calls with cause. A nil cause
 // resumes normal service.
-func (l *leader) setStallError(cause error) {
+func (l *leader) setStoreOutageError(cause error) {
 	if cause == nil && !l.dispatcher.IsStoreStalled {
 		return
 	}
@@ -38,7 +38,7 @@ func (l *leader) setStallError(cause error) {
 // resetHealthyPeriod replaces the current healthy period. If cause is an error, running and future calls fail with it.
 // If cause is nil, a new period begins. Any goroutine may call resetHealthyPeriod.
 func (l *leader) resetHealthyPeriod(cause error) {
-	next := newHealthyPeriod(l.termCtx)
+	next := newHealthyPeriod(l.leaderTermCtx)
 	if cause != nil {
 		next.end(cause)
 	}
@@ -46,18 +46,18 @@ func (l *leader) resetHealthyPeriod(cause error) {
 	previous.end(cause)
 }
 
-// setStallError records that the store is failing, or, if cause is nil, that it works again. If gossip knows a newer
+// setStoreOutageError records that the store is failing, or, if cause is nil, that it works again. If gossip knows a newer
 // leader, the error redirects clients there.
-func (loop *eventLoop) setStallError(cause error) {
+func (loop *eventLoop) setStoreOutageError(cause error) {
 	if cause != nil {
 		redirect := *api.AsError(cause)
 		redirect.Leader = loop.newerLeaderAddress()
 		cause = &redirect
 	}
-	loop.stallErr = cause
+	loop.storeOutageErr = cause
 
 	if loop.leader != nil {
-		loop.leader.setStallError(cause)
+		loop.leader.setStoreOutageError(cause)
 		loop.c.setHealth(leaderHealthService, cause == nil)
 	} else if !loop.election.isWatchingLeader() { // a standby that knows the leader keeps redirecting calls to it
 		loop.c.routeCalls(nil, cause)
@@ -75,9 +75,9 @@ func (loop *eventLoop) newerLeaderAddress() string {
 // the member with the highest term, or "" if there is none.
 func findNewerLeader(members iter.Seq[gossip.Member], log gossip.LogName, term uint64) (address string) {
 	for m := range members {
-		if isLiveCoordinator(m) && m.LogName == log && m.Term > term {
+		if isLiveCoordinator(m) && m.LeaderLogName == log && m.LeaderTerm > term {
 			address = m.GRPCAddresses[0]
-			term = m.Term
+			term = m.LeaderTerm
 		}
 	}
 	return address
@@ -88,9 +88,9 @@ func findNewerLeader(members iter.Seq[gossip.Member], log gossip.LogName, term u
 // its store.
 func (loop *eventLoop) recheckLeadership() {
 	switch {
-	case loop.stallErr != nil:
-		loop.setStallError(loop.stallErr) // refreshes the redirect in the error
-	case loop.log != nil && loop.newerLeaderAddress() != "":
-		loop.log.CheckForNewEntries()
+	case loop.storeOutageErr != nil:
+		loop.setStoreOutageError(loop.storeOutageErr) // refreshes the redirect in the error
+	case loop.durableLog != nil && loop.newerLeaderAddress() != "":
+		loop.durableLog.CheckForNewEntries()
 	}
 }

@@ -24,20 +24,22 @@ import (
 
 // electionState is what a coordinator knows about the leadership.
 type electionState struct {
-	latestTerm      consensus.Term // the latest term in the log
-	leaderAddress   string
-	termSeenAt      time.Time // when this coordinator learned of that term
-	failureDetector election.FailureDetector
-	stopWatching    context.CancelFunc // stops watching the leader; nil while none is watched
-	peerChange      election.PeerChange
+	latestTerm         consensus.Term // the latest term in the log
+	leaderAddress      string
+	latestTermSeenAt   time.Time // when this coordinator learned of that term
+	failureDetector    election.FailureDetector
+	stopWatchingLeader context.CancelFunc // stops watching the leader; nil while none is watched
+	lastPeerChange     election.CoordinatorPeerChange
 
-	lastLedTerm         consensus.Term // the last term in which this process led
+	lastTermAsLeader    consensus.Term // the last term in which this process led
 	highestCampaignTerm consensus.Term // the highest term that this process has tried to take over
 }
 
-func (s *electionState) isWatchingLeader() bool { return s.stopWatching != nil }
+func (s *electionState) isWatchingLeader() bool { return s.stopWatchingLeader != nil }
 
-func (s *electionState) highestKnownTerm() consensus.Term { return max(s.latestTerm, s.lastLedTerm) }
+func (s *electionState) highestKnownTerm() consensus.Term {
+	return max(s.latestTerm, s.lastTermAsLeader)
+}
 
 // handleTermStarted handles a log entry that begins a term. It returns an error if another live coordinator uses this
 // coordinator's address. Each of the two would mistake the other for its own dead predecessor, and depose it.
@@ -45,48 +47,48 @@ func (loop *eventLoop) handleTermStarted(n consensus.LeaderChanged) error {
 	s := &loop.election
 	s.latestTerm = n.Term
 	s.leaderAddress = n.Leader
-	s.termSeenAt = time.Now()
+	s.latestTermSeenAt = time.Now()
 	s.failureDetector = election.FailureDetector{}
 
 	switch {
 	// This process was deposed and is rereading old log entries. Wait for the later term, which follows in the
 	// log.
-	case n.Term <= s.lastLedTerm:
+	case n.Term <= s.lastTermAsLeader:
 		loop.stopWatchingLeader()
-		loop.c.routeCalls(nil, loop.stallErr)
+		loop.c.routeCalls(nil, loop.storeOutageErr)
 	case n.Leader != loop.c.config.Address:
 		loop.logger.Info("another coordinator leads", "leader", n.Leader, "term", uint64(n.Term))
-		if s.lastLedTerm > 0 || s.peerChange == election.LastPeerLeft { // that coordinator has won against this process
-			s.peerChange = election.PeerDiscovered
+		if s.lastTermAsLeader > 0 || s.lastPeerChange == election.LastPeerLeft { // that coordinator has won against this process
+			s.lastPeerChange = election.PeerDiscovered
 		}
 		loop.startWatchingLeader()
 	// The term was begun at this address, but not by this process, which has been running since before then.
-	case s.lastLedTerm > 0 && n.Term > s.highestCampaignTerm:
+	case s.lastTermAsLeader > 0 && n.Term > s.highestCampaignTerm:
 		return addressTakenError(n.Leader)
 	// The leader was an earlier process at this same address. That process must be dead, so take over.
 	default:
-		loop.claimNextTerm()
+		loop.claimNextLeaderTerm()
 	}
 	return nil
 }
 
-// claimNextTerm asks the log to begin the next term with this coordinator as the leader.
-func (loop *eventLoop) claimNextTerm() {
+// claimNextLeaderTerm asks the log to begin the next term with this coordinator as the leader.
+func (loop *eventLoop) claimNextLeaderTerm() {
 	loop.becomeCandidate()
-	loop.log.RequestLeadership(loop.election.latestTerm + 1)
+	loop.durableLog.RequestLeadership(loop.election.latestTerm + 1)
 }
 
 // becomeCandidate makes calls wait until the outcome of a campaign is known, unless the store fails.
 func (loop *eventLoop) becomeCandidate() {
 	loop.stopWatchingLeader()
-	loop.c.routeCalls(nil, loop.stallErr)
+	loop.c.routeCalls(nil, loop.storeOutageErr)
 	loop.election.highestCampaignTerm = max(loop.election.highestCampaignTerm, loop.election.latestTerm+1)
 }
 
 func (loop *eventLoop) stopWatchingLeader() {
 	if loop.election.isWatchingLeader() {
-		loop.election.stopWatching()
-		loop.election.stopWatching = nil
+		loop.election.stopWatchingLeader()
+		loop.election.stopWatchingLeader = nil
 	}
 }
 
@@ -102,11 +104,11 @@ func (loop *eventLoop) startWatchingLeader() {
 	loop.handover.previousLeaderAddress = address
 
 	ctx, cancel := context.WithCancel(context.Background())
-	loop.election.stopWatching = cancel
+	loop.election.stopWatchingLeader = cancel
 	report := func(passed bool) {
-		loop.c.enqueueInAnyTerm(func() {
+		loop.c.enqueueInAnyRole(func() {
 			if ctx.Err() == nil { // ignore a late result about an earlier leader
-				loop.election.failureDetector.RecordHealthCheck(time.Since(loop.election.termSeenAt), passed)
+				loop.election.failureDetector.RecordHealthCheck(time.Since(loop.election.latestTermSeenAt), passed)
 				loop.campaignIfLeaderLost()
 			}
 		})
@@ -116,34 +118,34 @@ func (loop *eventLoop) startWatchingLeader() {
 
 // recordWorkerAttachAttempt records that a worker has tried to attach while this coordinator stood by.
 func (loop *eventLoop) recordWorkerAttachAttempt() {
-	loop.election.failureDetector.RecordWorkerCall(time.Since(loop.election.termSeenAt), loop.replica.State.LeaderLiveness)
+	loop.election.failureDetector.RecordWorkerAttachAttempt(time.Since(loop.election.latestTermSeenAt), loop.standbyReplica.State.LeaderLiveness)
 }
 
 // campaignIfLeaderLost starts a campaign if the watched leader is silent or isolated.
 func (loop *eventLoop) campaignIfLeaderLost() {
 	s := &loop.election
-	verdict := s.failureDetector.JudgeLeader(time.Since(s.termSeenAt), loop.log.LeaderSilence(), loop.replica.State.LeaderLiveness)
+	verdict := s.failureDetector.JudgeLeader(time.Since(s.latestTermSeenAt), loop.durableLog.LeaderSilence(), loop.standbyReplica.State.LeaderLiveness)
 	if !s.isWatchingLeader() || verdict == election.LeaderHealthy {
 		return
 	}
 
 	loop.logger.Info("the leader is lost: this coordinator tries to take over", "leader", s.leaderAddress, "term", uint64(s.latestTerm), "reason", string(verdict))
 	loop.becomeCandidate()
-	loop.log.ChallengeLeader()
+	loop.durableLog.TakeOverIfLogUnchanged()
 }
 
-// recordLiveness logs the facts by which standbys judge this leader, if they have changed. It also turns the log's
+// updateLeaderLivenessFact logs the facts by which standbys judge this leader, if they have changed. It also turns the log's
 // heartbeats on or off, because they are needed only while there is a standby.
-func (loop *eventLoop) recordLiveness() {
+func (loop *eventLoop) updateLeaderLivenessFact() {
 	l := loop.leader
-	if l == nil || loop.log == nil {
+	if l == nil || loop.durableLog == nil {
 		return
 	}
 
 	l.advanceClock()
 	logged := l.ledger.State().LeaderLiveness
-	next := election.NextLiveness(logged, loop.election.peerChange, l.ledger.HasHeartbeatingWorker(l.now))
-	loop.log.SetHeartbeats(next.HasStandby)
+	next := election.ComputeLeaderLiveness(logged, loop.election.lastPeerChange, l.ledger.HasHeartbeatingWorker(l.now))
+	loop.durableLog.SetHeartbeats(next.HasStandby)
 	if next != logged {
 		l.applyEvent(ledger.LivenessChanged{LeaderLiveness: next})
 	}
@@ -161,15 +163,15 @@ func (loop *eventLoop) handleCoordinatorGossip(m gossip.Member) {
 	hasStandbyLeft := m.State == gossip.Left && loop.leader != nil
 
 	switch {
-	case isLiveCoordinator(m) && m.Term == 0:
-		s.peerChange = election.PeerDiscovered
+	case isLiveCoordinator(m) && m.LeaderTerm == 0:
+		s.lastPeerChange = election.PeerDiscovered
 	case (hasLeaderLeft || hasStandbyLeft) && len(loop.livePeerAddresses()) == 0:
-		s.peerChange = election.LastPeerLeft
+		s.lastPeerChange = election.LastPeerLeft
 	}
-	loop.recordLiveness()
+	loop.updateLeaderLivenessFact()
 
 	if hasLeaderLeft {
 		loop.logger.Info("the leader has left: this coordinator tries to take over", "leader", s.leaderAddress, "term", uint64(s.latestTerm))
-		loop.claimNextTerm()
+		loop.claimNextLeaderTerm()
 	}
 }

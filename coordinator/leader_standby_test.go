@@ -21,7 +21,7 @@ import (
 
 // durableConfig returns the config of a coordinator that keeps its log in a store.
 func durableConfig(s store.Store, address string) Config {
-	return Config{Store: s, Durable: true, Address: address}
+	return Config{Store: s, HasDurableLog: true, Address: address}
 }
 
 // dialBoth returns a client that knows both coordinators.

@@ -22,24 +22,24 @@ func (s *fleetService) DescribeCoordinator(ctx context.Context, r *pb.DescribeCo
 	}
 
 	// A hung event loop would never run the call, so respond without it.
-	if l := s.c.routing.Load().leader; l != nil && s.c.watchdog.hangDetected.Load() {
+	if l := s.c.callRouting.Load().leader; l != nil && s.c.watchdog.hangDetected.Load() {
 		return &pb.DescribeCoordinatorResponse{
 			IsLeader: true,
-			Term:     uint64(l.termFence.Term),
+			Term:     uint64(l.leaderTermFence.Term),
 			Reason:   errEventLoopHung.Message,
 			Version:  s.c.config.Version,
 			Address:  s.c.config.Address,
 		}, nil
 	}
 
-	status, err := callInAnyTerm(ctx, s.c, (*eventLoop).coordinatorStatus)
+	status, err := runOnEventLoopInAnyRole(ctx, s.c, (*eventLoop).coordinatorStatus)
 	return status, toClientError(err)
 }
 
 // confirmedLeaderStatus returns this coordinator's state once the log has confirmed that it leads, and an error
 // otherwise. The confirmation is needed because an idle leader may be deposed without knowing it.
 func (c *Coordinator) confirmedLeaderStatus(ctx context.Context) (*pb.DescribeCoordinatorResponse, error) {
-	return callLoopAsLeader(ctx, c, func(*leader) (*pb.DescribeCoordinatorResponse, error) {
+	return runOnEventLoopAsLeader(ctx, c, func(*leader) (*pb.DescribeCoordinatorResponse, error) {
 		return c.loop.coordinatorStatus(), nil
 	})
 }
@@ -59,15 +59,15 @@ func (loop *eventLoop) coordinatorStatus() *pb.DescribeCoordinatorResponse {
 	}
 
 	switch {
-	case loop.stallErr != nil:
-		status.Reason = api.AsError(loop.stallErr).Message
+	case loop.storeOutageErr != nil:
+		status.Reason = api.AsError(loop.storeOutageErr).Message
 	case loop.leader != nil:
 		// A healthy leader has nothing to explain.
 	case !s.isWatchingLeader():
 		status.Reason = "it is reading the log, and takes over unless another coordinator leads"
 	default:
 		status.Reason = fmt.Sprintf("%s leads; this standby takes over if the leader is silent for %v", s.leaderAddress, election.LeaderSilenceTimeout)
-		if !loop.replica.State.LeaderLiveness.HasStandby {
+		if !loop.standbyReplica.State.LeaderLiveness.HasStandby {
 			status.Reason += ". The leader has not noticed this standby: connect them with --join"
 		}
 	}

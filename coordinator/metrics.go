@@ -34,7 +34,7 @@ type Metric struct {
 func (c *Coordinator) Metrics() ([]Metric, error) {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), metricsScrapeTimeout, errTooBusyForMetrics)
 	defer cancel()
-	all, err := callInAnyTerm(ctx, c, (*eventLoop).collectMetrics)
+	all, err := runOnEventLoopInAnyRole(ctx, c, (*eventLoop).collectMetrics)
 
 	// Measure the free space here, so that the event loop never waits for a disk.
 	if free := store.Spare(c.config.Store); free < math.MaxInt64 {
@@ -54,7 +54,7 @@ func (list *metricList) add(name, help string, value float64, label ...string) {
 
 func (loop *eventLoop) collectMetrics() (list metricList) {
 	list.add("is_leader", "Whether this coordinator leads: 0 for one that stands by.", boolToFloat(loop.leader != nil))
-	list.add("store_failing", "Whether the store fails, so that nothing new is leased or acknowledged.", boolToFloat(loop.stallErr != nil))
+	list.add("store_failing", "Whether the store fails, so that nothing new is leased or acknowledged.", boolToFloat(loop.storeOutageErr != nil))
 	list.add("inbox_calls", "Calls that wait for the coordinator's one goroutine.", float64(len(loop.c.inbox)))
 	l := loop.leader
 	if l == nil {
@@ -62,13 +62,13 @@ func (loop *eventLoop) collectMetrics() (list metricList) {
 	}
 
 	list.add("standbys", "Other coordinators that gossip reports as alive.", float64(len(loop.livePeerAddresses())))
-	list.add("term", "The leader's term, which increases with each failover or restart.", float64(l.termFence.Term))
+	list.add("term", "The leader's term, which increases with each failover or restart.", float64(l.leaderTermFence.Term))
 	list.add("handed_over", "Whether the previous leader left in an orderly way, and no coordinator has come or gone since.",
-		boolToFloat(loop.handover.isLatestChange))
+		boolToFloat(loop.handover.wasLastChangeHandover))
 	list.addFleet(l)
 	list.addJobs(l.ledger.Metrics(l.now))
 	for _, stream := range l.ledger.StreamMetrics(l.now) {
-		list.addStream(l.jobIDs.format(stream.Job), stream)
+		list.addStream(l.idCodec.format(stream.Job), stream)
 	}
 	return list
 }
@@ -147,7 +147,7 @@ func (list *metricList) addJobs(m ledger.Metrics) {
 		"speculated": m.SlotTime.Speculated,
 		"refused":    m.SlotTime.Discarded,
 		"idle":       m.SlotTime.Idle,
-		"link":       m.SlotTime.LinkWait,
+		"link":       m.SlotTime.NetworkWait,
 	}
 	for use, spent := range slotTimeByUse {
 		list.add("slot_seconds_total", "Slot time, by use.", spent.Seconds(), "use", use)

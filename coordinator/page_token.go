@@ -21,8 +21,8 @@ const (
 
 var errBadPageToken = rpc.Errorf(api.Invalid, "page_token is not valid: send the next_page_token of the previous page, unchanged")
 
-// tokenAfter returns the token of the page that follows an item.
-func (kind pageTokenKind) tokenAfter(id string) string {
+// nextPageToken returns the token of the page that follows an item.
+func (kind pageTokenKind) nextPageToken(id string) string {
 	return base64.RawURLEncoding.EncodeToString([]byte(string(kind) + id))
 }
 

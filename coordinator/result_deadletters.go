@@ -18,7 +18,7 @@ import (
 )
 
 // A dead letter is a record that a job could not process. A job's dead letters form a list in which each has a
-// position, and they are stored in outputs with one frame for each. The stream alternates between takeNextParts, which
+// position, and they are stored in outputs with one frame for each. The stream alternates between takeNextOutputs, which
 // finds these outputs on the event loop, and sendPart, which reads them and packs the dead letters into messages.
 //
 // Every message carries the next position and the list's version, so that a client can resume an interrupted read. If
@@ -29,21 +29,21 @@ import (
 type deadLetterStream struct {
 	l     *leader
 	jobID model.JobID
-	// listVersion is the deadLetterListVersion of the letters sent so far. It is nil until the first letter is sent.
-	listVersion      *uint64
-	startPosition    model.Position       // the start of the read
-	nextPosition     model.Position       // the end of the parts found so far
-	endPosition      model.Position       // the end of the read
-	retriedPositions batching.PositionSet // letters that were retried
-	send             func(*pb.ReadDeadLettersResponse) error
+	// deadLetterListVersion is the deadLetterListVersion of the letters sent so far. It is nil until the first letter is sent.
+	deadLetterListVersion *uint64
+	startPosition         model.Position       // the start of the read
+	nextPosition          model.Position       // the end of the parts found so far
+	endPosition           model.Position       // the end of the read
+	retriedPositions      batching.PositionSet // letters that were retried
+	send                  func(*pb.ReadDeadLettersResponse) error
 
 	pendingResponse *pb.ReadDeadLettersResponse
 	pendingBytes    int // the size of the dead letters in pendingResponse
 	buffer          frameBuffer
 }
 
-// deadLetterPart is an output that contains dead letters.
-type deadLetterPart struct {
+// deadLetterOutput is an output that contains dead letters.
+type deadLetterOutput struct {
 	*workpb.Output
 	firstPosition model.Position // the position of its first dead letter
 }
@@ -56,24 +56,24 @@ func (l *leader) streamDeadLetters(
 ) error {
 	from := model.Position(max(request.GetFrom(), 0))
 	r := &deadLetterStream{
-		l:               l,
-		jobID:           id,
-		listVersion:     request.Version,
-		startPosition:   from,
-		nextPosition:    from,
-		send:            send,
-		pendingResponse: &pb.ReadDeadLettersResponse{},
-		buffer:          l.c.newFrameBuffer(ctx),
+		l:                     l,
+		jobID:                 id,
+		deadLetterListVersion: request.Version,
+		startPosition:         from,
+		nextPosition:          from,
+		send:                  send,
+		pendingResponse:       &pb.ReadDeadLettersResponse{},
+		buffer:                l.c.newFrameBuffer(ctx),
 	}
 	defer r.buffer.release()
 
-	parts, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) ([]deadLetterPart, error) {
-		r.endPosition = sj.DeadLetters.PositionCount
-		r.retriedPositions.List = slices.Clone(sj.RetriedDeadLetters.List)
-		if r.listVersion == nil {
-			r.listVersion = proto.Uint64(deadLetterListVersion(sj))
+	parts, err := runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) ([]deadLetterOutput, error) {
+		r.endPosition = job.DeadLetters.PositionCount
+		r.retriedPositions.List = slices.Clone(job.RetriedDeadLetters.List)
+		if r.deadLetterListVersion == nil {
+			r.deadLetterListVersion = proto.Uint64(deadLetterListVersion(job))
 		}
-		return r.takeNextParts()
+		return r.takeNextOutputs()
 	})
 	if err != nil {
 		return err
@@ -81,11 +81,11 @@ func (l *leader) streamDeadLetters(
 
 	for len(parts) > 0 {
 		for _, part := range parts {
-			if err := r.sendPart(ctx, part); err != nil {
+			if err := r.sendOutput(ctx, part); err != nil {
 				return l.explainReadError(ctx, err, r.checkListUnchanged)
 			}
 		}
-		parts, err = callLoopUnthrottled(ctx, l, r.takeNextParts)
+		parts, err = runOnEventLoopUnthrottled(ctx, l, r.takeNextOutputs)
 		if err != nil {
 			return err
 		}
@@ -95,28 +95,28 @@ func (l *leader) streamDeadLetters(
 
 // deadLetterListVersion returns a version number for a job's list of dead letters. The version changes when letters
 // leave the list or return to it, but not when new letters are appended.
-func deadLetterListVersion(sj *state.Job) uint64 {
+func deadLetterListVersion(job *state.Job) uint64 {
 	h := fnv.New64a()
-	dropped := sj.DeadLetters.PositionCount - sj.DeadLetters.DoneRanges.PositionCount
-	fmt.Fprintln(h, sj.ReopenedAt, sj.DeadLetterRetryCount, sj.TypeWideningFailure != nil, dropped, sj.RetriedDeadLetters.List)
+	dropped := job.DeadLetters.PositionCount - job.DeadLetters.DoneRanges.PositionCount
+	fmt.Fprintln(h, job.LastRetriedAt, job.DeadLetterRetryCount, job.FailureRequiringWiderTypes != nil, dropped, job.RetriedDeadLetters.List)
 	return h.Sum64()
 }
 
 // checkListUnchanged returns an error if the dead letters have been deleted or changed since the client began to read
 // them. It runs on the event loop.
 func (r *deadLetterStream) checkListUnchanged() error {
-	switch sj := r.l.ledger.State().Job(r.jobID); {
-	case sj == nil:
+	switch job := r.l.ledger.State().Job(r.jobID); {
+	case job == nil:
 		return r.l.jobNotFoundError(r.jobID)
-	case deadLetterListVersion(sj) != *r.listVersion:
-		return rpc.Errorf(api.Conflict, "the dead letters of job %s were retried or dropped while you were reading them; read them again", r.l.jobIDs.format(r.jobID))
+	case deadLetterListVersion(job) != *r.deadLetterListVersion:
+		return rpc.Errorf(api.Conflict, "the dead letters of job %s were retried or dropped while you were reading them; read them again", r.l.idCodec.format(r.jobID))
 	}
 	return nil
 }
 
-// takeNextParts returns the next outputs that contain dead letters, or an empty list at the end of the read. It runs on
+// takeNextOutputs returns the next outputs that contain dead letters, or an empty list at the end of the read. It runs on
 // the event loop. It never returns an output twice, because only the job's last such output can still grow.
-func (r *deadLetterStream) takeNextParts() (parts []deadLetterPart, err error) {
+func (r *deadLetterStream) takeNextOutputs() (parts []deadLetterOutput, err error) {
 	if err := r.checkListUnchanged(); err != nil {
 		return nil, err
 	}
@@ -127,14 +127,14 @@ func (r *deadLetterStream) takeNextParts() (parts []deadLetterPart, err error) {
 		if isPastEnd || len(parts) == maxPartsPerGroup {
 			break
 		}
-		parts = append(parts, deadLetterPart{Output: span.Value, firstPosition: span.From})
+		parts = append(parts, deadLetterOutput{Output: span.Value, firstPosition: span.From})
 		r.nextPosition = span.To
 	}
 	return parts, nil
 }
 
-// sendPart sends the letters of a part. It skips letters that were retried, and letters that the client already has.
-func (r *deadLetterStream) sendPart(ctx context.Context, p deadLetterPart) error {
+// sendOutput sends the letters of a part. It skips letters that were retried, and letters that the client already has.
+func (r *deadLetterStream) sendOutput(ctx context.Context, p deadLetterOutput) error {
 	next := p.firstPosition
 	return r.l.c.forEachFrame(ctx, p.Output, &r.buffer, func(frame []byte) error {
 		if frame == nil {
@@ -173,7 +173,7 @@ func (r *deadLetterStream) flush() error {
 	if len(r.pendingResponse.GetLetters()) == 0 {
 		return nil
 	}
-	r.pendingResponse.Version = *r.listVersion
+	r.pendingResponse.Version = *r.deadLetterListVersion
 	err := r.send(r.pendingResponse)
 	r.pendingResponse = &pb.ReadDeadLettersResponse{}
 	r.pendingBytes = 0

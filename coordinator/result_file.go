@@ -24,7 +24,7 @@ import (
 //  1. streamResult reads the frames of each output.
 //  2. resultFileWriter joins the outputs in the result's format, so that a CSV file has one header, for example, and an
 //     Arrow stream has one schema.
-//  3. chunkWriter cuts the file into messages, each with a resume token.
+//  3. resultChunkWriter cuts the file into messages, each with a resume token.
 //
 // A token contains the number of complete outputs, a byte offset into the next one, and the state of the join. To
 // resume, the coordinator converts that output again, and discards the bytes before the offset.
@@ -36,7 +36,7 @@ const maxChunkBytes = 1 << 20
 func (l *leader) streamResultAsFile(
 	ctx context.Context, id model.JobID, r *pb.ReadResultRequest, send func(*pb.ReadResultResponse) error,
 ) error {
-	file := &resultFileWriter{chunks: chunkWriter{send: send}, acceptsRowGroups: r.GetAcceptsPieces()}
+	file := &resultFileWriter{chunks: resultChunkWriter{send: send}, acceptsRowGroups: r.GetAcceptsPieces()}
 	token := &file.chunks.resumeToken
 	if encoded := r.GetResumeToken(); len(encoded) > 0 {
 		isToken := proto.Unmarshal(encoded, token) == nil && token.Version != nil
@@ -46,7 +46,7 @@ func (l *leader) streamResultAsFile(
 		if token.Job != uint64(id) {
 			return rpc.Errorf(api.Invalid, "resume_token belongs to another job: clear it to read this result from its start")
 		}
-		file.chunks.bytesToSkip = token.ByteOffset
+		file.chunks.bytesToSkipOnResume = token.ByteOffset
 	}
 	token.Job = uint64(id)
 
@@ -61,7 +61,7 @@ func (l *leader) streamResultAsFile(
 // read.
 type resultFileWriter struct {
 	*resultInfo
-	chunks           chunkWriter
+	chunks           resultChunkWriter
 	pendingCSVHeader []byte // a CSV header that is still to be written
 	textJoiner       *protocol.Joiner
 	arrowJoiner      arrowStreamJoiner
@@ -76,9 +76,9 @@ func (f *resultFileWriter) writeHeader(info *resultInfo) error {
 
 	token := &f.chunks.resumeToken
 	f.resultInfo = info
-	token.Version = &info.version
+	token.Version = &info.jobVersion
 	f.textJoiner = protocol.JoinAfter(token.JoinState, &f.chunks)
-	f.arrowJoiner.firstColumnsHash = token.JoinState
+	f.arrowJoiner.firstSchemaHash = token.JoinState
 	if token.OutputsRead == 0 {
 		f.pendingCSVHeader = csvHeader(info.ResultHeader)
 	}
@@ -115,7 +115,7 @@ func (f *resultFileWriter) writeFrame(frame []byte) error {
 	if frame == nil { // the end of an output
 		tail := f.textJoiner.Tail()
 		f.textJoiner = protocol.JoinAfter(tail, &f.chunks)
-		return f.chunks.endOutput(tail)
+		return f.chunks.finishBatchOutput(tail)
 	}
 	_, err := f.textJoiner.Write(frame)
 	return err
@@ -127,7 +127,7 @@ func (f *resultFileWriter) writeArrowFrame(frame []byte) error {
 		return err
 	}
 	if frame == nil { // the end of an output
-		return f.chunks.endOutput(f.arrowJoiner.firstColumnsHash)
+		return f.chunks.finishBatchOutput(f.arrowJoiner.firstSchemaHash)
 	}
 	if kept == nil {
 		return nil
@@ -154,23 +154,23 @@ func (f *resultFileWriter) close() (err error) {
 	return f.chunks.flush()
 }
 
-// chunkWriter cuts a file into messages. Each message carries a token with which the client can resume the read after
+// resultChunkWriter cuts a file into messages. Each message carries a token with which the client can resume the read after
 // that message.
-type chunkWriter struct {
+type resultChunkWriter struct {
 	send func(*pb.ReadResultResponse) error
 	// resumeToken is the position in the file that follows the buffered, unsent bytes.
-	resumeToken workpb.ResumeToken
-	bytesToSkip int64 // bytes that a resumed reader already has
-	unsentData  []byte
+	resumeToken         workpb.ResumeToken
+	bytesToSkipOnResume int64 // bytes that a resumed reader already has
+	unsentData          []byte
 }
 
 // Write adds bytes to the file.
-func (c *chunkWriter) Write(p []byte) (int, error) { return len(p), c.writeAll(p) }
+func (c *resultChunkWriter) Write(p []byte) (int, error) { return len(p), c.writeAll(p) }
 
-func (c *chunkWriter) writeAll(buffers ...[]byte) error {
+func (c *resultChunkWriter) writeAll(buffers ...[]byte) error {
 	for _, p := range buffers {
-		skipped := min(c.bytesToSkip, int64(len(p)))
-		c.bytesToSkip -= skipped
+		skipped := min(c.bytesToSkipOnResume, int64(len(p)))
+		c.bytesToSkipOnResume -= skipped
 		for data := range slices.Chunk(p[skipped:], maxChunkBytes) {
 			if len(c.unsentData)+len(data) > maxChunkBytes {
 				if err := c.flush(); err != nil {
@@ -184,16 +184,16 @@ func (c *chunkWriter) writeAll(buffers ...[]byte) error {
 	return nil
 }
 
-// endOutput ends the current output. It sends a message even if there is no data, so that the client's token moves
+// finishBatchOutput ends the current output. It sends a message even if there is no data, so that the client's token moves
 // past the output before the output is deleted.
-func (c *chunkWriter) endOutput(joinState []byte) error {
+func (c *resultChunkWriter) finishBatchOutput(joinState []byte) error {
 	c.resumeToken.OutputsRead++
 	c.resumeToken.ByteOffset = 0
 	c.resumeToken.JoinState = joinState
 	return c.flush()
 }
 
-func (c *chunkWriter) flush() error {
+func (c *resultChunkWriter) flush() error {
 	data := c.unsentData
 	c.unsentData = c.unsentData[:0]
 	return c.send(&pb.ReadResultResponse{Data: data, ResumeToken: model.MustMarshal(&c.resumeToken)})
@@ -202,15 +202,15 @@ func (c *chunkWriter) flush() error {
 // arrowStreamJoiner joins Arrow outputs into one Arrow stream. Each output starts with a schema, and only the first
 // schema is kept. An output's dictionaries replace the earlier dictionaries, which the Arrow stream format allows.
 type arrowStreamJoiner struct {
-	firstColumnsHash []byte // the hash of the first output's columns
-	firstColumnsText string // the first output's columns, for error messages; empty in a resumed read
-	isInsideOutput   bool   // the current output has begun, so its next frame is not a schema
+	firstSchemaHash   []byte // the hash of the first output's columns
+	firstSchemaText   string // the first output's columns, for error messages; empty in a resumed read
+	isPastSchemaFrame bool   // the current output has begun, so its next frame is not a schema
 }
 
 // dropRepeatedSchema converts a frame for the joined stream. It returns nil if the frame must be skipped.
 func (s *arrowStreamJoiner) dropRepeatedSchema(frame []byte) ([]byte, error) {
-	isSchema := !s.isInsideOutput && frame != nil
-	s.isInsideOutput = frame != nil
+	isSchema := !s.isPastSchemaFrame && frame != nil
+	s.isPastSchemaFrame = frame != nil
 	if !isSchema {
 		return frame, nil
 	}
@@ -219,13 +219,13 @@ func (s *arrowStreamJoiner) dropRepeatedSchema(frame []byte) ([]byte, error) {
 	sum := sha256.Sum256(columns)
 	columnsText := protocol.Clip(string(columns), protocol.MaxReasonBytes)
 	switch {
-	case len(s.firstColumnsHash) == 0:
-		s.firstColumnsHash = sum[:]
-		s.firstColumnsText = columnsText
+	case len(s.firstSchemaHash) == 0:
+		s.firstSchemaHash = sum[:]
+		s.firstSchemaText = columnsText
 		return schema, nil
-	case bytes.Equal(s.firstColumnsHash, sum[:]):
+	case bytes.Equal(s.firstSchemaHash, sum[:]):
 		return nil, nil
 	}
 	return nil, rpc.Errorf(api.Conflict, "can't combine batches that have different columns: first (%s), then (%s); declare the columns with --columns",
-		cmp.Or(s.firstColumnsText, "…"), columnsText)
+		cmp.Or(s.firstSchemaText, "…"), columnsText)
 }

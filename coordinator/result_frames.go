@@ -51,7 +51,7 @@ type frameBuffer struct {
 }
 
 func (c *Coordinator) newFrameBuffer(ctx context.Context) frameBuffer {
-	return frameBuffer{budget: c.transitMemory, caller: admission.CallerName(ctx)}
+	return frameBuffer{budget: c.dataTransferMemory, caller: admission.CallerName(ctx)}
 }
 
 // readFrame returns the next frame, after waiting for enough memory to hold it. A nil frame marks the end of an output.
@@ -103,7 +103,7 @@ func checkEndOfOutput(o *workpb.Output, batchCount int64, err error) error {
 // "object not found" does.
 func (l *leader) explainReadError(ctx context.Context, readErr error, check func() error) error {
 	// If the event loop can't be reached, cause is nil, and readErr is the best explanation.
-	cause, _ := callLoopUnthrottled(ctx, l, func() (error, error) { return check(), nil })
+	cause, _ := runOnEventLoopUnthrottled(ctx, l, func() (error, error) { return check(), nil })
 	if cause != nil {
 		return cause
 	}

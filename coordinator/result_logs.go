@@ -19,7 +19,7 @@ import (
 
 // Workers write the standard error of a job's programs to the store, in objects called log pages. ReadLogs lists these
 // pages and sends them to the client. To follow a running job, it polls the store until the job ends, and then waits
-// briefly for the workers' last pages (see jobLogFlush).
+// briefly for the workers' last pages (see workerLogFlush).
 
 // logPagePollInterval is how often the store is checked for new log pages while a job is running.
 const logPagePollInterval = time.Second
@@ -33,14 +33,14 @@ const maxLogPageBytes = 1 << 20
 
 // ReadLogs streams the standard error of a job's programs.
 func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreamingServer[pb.ReadLogsResponse]) error {
-	ctx := withAllowStale(stream.Context(), r.GetAllowStale())
+	ctx := withStaleReadsAllowed(stream.Context(), r.GetAllowStale())
 	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionView)
 	if err != nil {
 		return err
 	}
 
 	return l.serveJobStream(ctx, id, l.readerBudget, func(ctx context.Context, sub *jobSubscriber) error {
-		err := l.streamJobLogs(ctx, id, sub, r.GetFollow(), maskSecretsIfStale(ctx, l, id, stream.Send))
+		err := l.streamJobLogs(ctx, id, sub, r.GetFollow(), maskSecretsForWebReads(ctx, l, id, stream.Send))
 		// Check that the job still exists. If it was removed, pages may have been skipped without an error.
 		return l.explainReadError(ctx, err, func() error {
 			_, err := l.lookUpJobEntry(id)
@@ -55,7 +55,7 @@ func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreaming
 func (l *leader) streamJobLogs(
 	ctx context.Context, id model.JobID, sub *jobSubscriber, follow bool, send func(*pb.ReadLogsResponse) error,
 ) error {
-	hasEnded, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (bool, error) { return sj.Phase.HasEnded(), nil })
+	hasEnded, err := runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) (bool, error) { return job.Phase.HasEnded(), nil })
 	if err != nil {
 		return err
 	}
@@ -74,7 +74,7 @@ func (l *leader) streamJobLogs(
 				return context.Cause(ctx)
 			}
 		}
-		if err := l.awaitLogFlush(ctx, id); err != nil {
+		if err := l.awaitWorkerLogFlush(ctx, id); err != nil {
 			return err
 		}
 	}
@@ -122,57 +122,57 @@ func (l *leader) readLogPage(ctx context.Context, name string) (*pb.LogPage, err
 	return page, nil
 }
 
-// jobLogFlush tracks the workers that may still write log pages of an ended job.
+// workerLogFlush tracks the workers that may still write log pages of an ended job.
 //
 // Workers buffer their logs, and programs may print while they exit, so the log is incomplete when the job ends. Each
 // worker that is notified of the end closes the job's steps, writes its last page if it has one, and then confirms
 // with SessionRequest.log_flushed_jobs. This state is not durable, which means that a new leader waits for no worker.
-type jobLogFlush struct {
+type workerLogFlush struct {
 	pendingWorkers map[model.WorkerID]bool
 	done           chan struct{} // closed when pendingWorkers becomes empty
 	startedAt      time.Time
 }
 
-// expectLogFlush starts to track the connected workers of a job that has just ended.
-func (l *leader) expectLogFlush(id model.JobID) {
+// expectWorkerLogFlush starts to track the connected workers of a job that has just ended.
+func (l *leader) expectWorkerLogFlush(id model.JobID) {
 	j := l.jobs[id]
 	if j == nil {
 		return
 	}
 
 	pending := map[model.WorkerID]bool{}
-	for _, s := range j.sessionsWithData {
+	for _, s := range j.sessionsHoldingJobData {
 		if l.sessions[s.worker] == s {
 			pending[s.worker] = true
 		}
 	}
 	if len(pending) > 0 {
-		j.logFlush = &jobLogFlush{pendingWorkers: pending, done: make(chan struct{}), startedAt: time.Now()}
+		j.pendingWorkerLogFlush = &workerLogFlush{pendingWorkers: pending, done: make(chan struct{}), startedAt: time.Now()}
 	}
 }
 
-// recordLogFlushed records that a worker has written all its log pages of a job.
-func (l *leader) recordLogFlushed(worker model.WorkerID, id model.JobID) {
+// recordWorkerLogFlushed records that a worker has written all its log pages of a job.
+func (l *leader) recordWorkerLogFlushed(worker model.WorkerID, id model.JobID) {
 	j := l.jobs[id]
-	if j == nil || j.logFlush == nil {
+	if j == nil || j.pendingWorkerLogFlush == nil {
 		return
 	}
-	delete(j.logFlush.pendingWorkers, worker)
-	if len(j.logFlush.pendingWorkers) == 0 {
-		close(j.logFlush.done)
-		j.logFlush = nil
+	delete(j.pendingWorkerLogFlush.pendingWorkers, worker)
+	if len(j.pendingWorkerLogFlush.pendingWorkers) == 0 {
+		close(j.pendingWorkerLogFlush.done)
+		j.pendingWorkerLogFlush = nil
 	}
 }
 
-// awaitLogFlush waits until the log of an ended job is complete, or logFlushTimeout has passed since the job's end.
-func (l *leader) awaitLogFlush(ctx context.Context, id model.JobID) error {
+// awaitWorkerLogFlush waits until the log of an ended job is complete, or logFlushTimeout has passed since the job's end.
+func (l *leader) awaitWorkerLogFlush(ctx context.Context, id model.JobID) error {
 	// The caller has already seen the job's end, so this call needn't wait for the coordinator's log.
-	flush, err := callLoopUnthrottled(withAllowStale(ctx, true), l, func() (*jobLogFlush, error) {
+	flush, err := runOnEventLoopUnthrottled(withStaleReadsAllowed(ctx, true), l, func() (*workerLogFlush, error) {
 		j, err := l.lookUpJobEntry(id)
 		if err != nil {
 			return nil, err
 		}
-		return j.logFlush, nil
+		return j.pendingWorkerLogFlush, nil
 	})
 	if err != nil || flush == nil {
 		return err

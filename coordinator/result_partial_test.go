@@ -19,7 +19,7 @@ func (w *testCoordinator) wantIncomplete(err error, reason string) {
 	}
 }
 
-func TestReadResult_RefusesSkippedInput(t *testing.T) {
+func TestReadResult_NeedsAllowPartialIfInputWasSkipped(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		id := w.runJobWithBookmarkChange(w.attach("w1", 1), "").Id
 		_, err := w.client.Result(w.ctx, id)

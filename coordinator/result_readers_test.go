@@ -195,7 +195,7 @@ func (f *fakeWorker) runLargeBatches() {
 
 // A client starts to wait for the result, and the job then restarts with wider types. The waiting reader must
 // still keep the job from expiring.
-func TestJobRestart_WaitingReaderStillDelaysExpiry(t *testing.T) {
+func TestJobRestart_WaitingResultReaderKeepsJobFromExpiring(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := &fakeNetwork{}
 		w := newTestCoordinator(t, net, Config{})

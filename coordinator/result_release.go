@@ -65,14 +65,14 @@ func (r *resultStream) isDelivered(mark deliveryMark) bool {
 	return r.sentBytes-mark.sentBytes >= maxBytesInFlight || r.sentParts-mark.sentParts >= maxPartsInFlight
 }
 
-// scheduleFinalRelease releases the last parts of the result after resumeGracePeriod, unless a client is reading the
+// scheduleReleaseOfLastParts releases the last parts of the result after resumeGracePeriod, unless a client is reading the
 // result at that time.
-func (r *resultStream) scheduleFinalRelease() {
+func (r *resultStream) scheduleReleaseOfLastParts() {
 	l := r.l
 	consumed := ledger.ResultConsumed{Job: r.jobID, To: r.nextPosition}
 	time.AfterFunc(resumeGracePeriod, func() {
 		l.enqueueUncancellable(func() {
-			if sj := l.ledger.State().Job(consumed.Job); sj != nil && !sj.HasReaders {
+			if job := l.ledger.State().Job(consumed.Job); job != nil && !job.HasReadingClients {
 				l.applyEvent(consumed)
 			}
 		})

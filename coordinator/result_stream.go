@@ -49,7 +49,7 @@ type resultWriter interface {
 
 type resultInfo struct {
 	*pb.ResultHeader
-	version             uint64 // the job's RequiredFacts
+	jobVersion          uint64 // the job's RequiredFacts
 	hasArrowFrames      bool   // the frames are Arrow messages
 	hasParquetRowGroups bool   // the records are compressed row groups of a Parquet file
 	emptyResultFile     []byte // the file to send if no batch has an output (Plan.empty_result)
@@ -61,23 +61,23 @@ type resultStream struct {
 	jobID  model.JobID
 	writer resultWriter
 
-	allowsPartial bool // the client accepts an incomplete result
-	isStaleRead   bool // such a read doesn't consume a read-once result
-	// resultVersion is the job's RequiredFacts at the time when the client got its first header. It is nil until then.
-	resultVersion *uint64
-	// isPositionSet is true once nextPosition and outputsToSkip refer to the result as it is now stored. Only the event
+	allowsPartialResult bool // the client accepts an incomplete result
+	isStaleRead         bool // such a read doesn't consume a read-once result
+	// jobVersionAtStart is the job's RequiredFacts at the time when the client got its first header. It is nil until then.
+	jobVersionAtStart *uint64
+	// isStartPositionSet is true once nextPosition and outputsToSkipOnResume refer to the result as it is now stored. Only the event
 	// loop uses it.
-	isPositionSet   bool
-	nextPosition    model.Position // the end of the parts found so far
-	outputsToSkip   int64          // the number of outputs that the client already has
-	isHeaderSent    bool
-	sentBytes       int64 // the total bytes of the frames sent
-	sentParts       int64 // the number of parts sent, if the read consumes the result
-	unreleasedMarks []deliveryMark
-	buffer          frameBuffer
+	isStartPositionSet    bool
+	nextPosition          model.Position // the end of the parts found so far
+	outputsToSkipOnResume int64          // the number of outputs that the client already has
+	isHeaderSent          bool
+	sentBytes             int64 // the total bytes of the frames sent
+	sentParts             int64 // the number of parts sent, if the read consumes the result
+	unreleasedMarks       []deliveryMark
+	buffer                frameBuffer
 
-	resumeToken *workpb.ResumeToken
-	unordered   *unorderedProgress // nil if the parts come in source order
+	resumeToken       *workpb.ResumeToken
+	unorderedProgress *unorderedReadProgress // nil if the parts come in source order
 }
 
 // resultPart is a finished range of a result, together with its output.
@@ -89,11 +89,11 @@ type resultPart struct {
 // resultSegment is what a resultStream sends next. It is empty if nothing is ready yet.
 type resultSegment struct {
 	// failedJobView is set if the job failed or was cancelled, and so has no result. It returns the job's view.
-	failedJobView  func() *pb.Job
-	header         *resultInfo // set only in the first segment
-	consumesResult bool        // the parts are released after they were sent
-	parts          []resultPart
-	isLast         bool
+	failedJobView          func() *pb.Job
+	header                 *resultInfo // set only in the first segment
+	releasesPartsAfterSend bool        // the parts are released after they were sent
+	parts                  []resultPart
+	isLast                 bool
 }
 
 // streamResult writes the result of a job to a resultWriter. It skips the outputs that the client already has,
@@ -101,24 +101,24 @@ type resultSegment struct {
 func (l *leader) streamResult(
 	ctx context.Context, id model.JobID, token *workpb.ResumeToken, writer resultWriter, allowsPartial bool,
 ) error {
-	if allowsStale(ctx) {
+	if allowsStaleReads(ctx) {
 		secrets, err := l.loadSecretsByID(ctx, id)
 		if err != nil {
 			return err
 		}
-		writer = secretGuardWriter{resultWriter: writer, secrets: secrets}
+		writer = secretRejectingWriter{resultWriter: writer, secrets: secrets}
 	}
 
 	r := &resultStream{
-		l:             l,
-		jobID:         id,
-		writer:        writer,
-		allowsPartial: allowsPartial,
-		isStaleRead:   allowsStale(ctx),
-		resultVersion: token.Version,
-		outputsToSkip: token.OutputsRead,
-		buffer:        l.c.newFrameBuffer(ctx),
-		resumeToken:   token,
+		l:                     l,
+		jobID:                 id,
+		writer:                writer,
+		allowsPartialResult:   allowsPartial,
+		isStaleRead:           allowsStaleReads(ctx),
+		jobVersionAtStart:     token.Version,
+		outputsToSkipOnResume: token.OutputsRead,
+		buffer:                l.c.newFrameBuffer(ctx),
+		resumeToken:           token,
 	}
 	return l.serveJobStream(ctx, id, l.readerBudget, r.run)
 }
@@ -127,11 +127,11 @@ func (l *leader) streamResult(
 func (r *resultStream) run(ctx context.Context, sub *jobSubscriber) error {
 	defer r.buffer.release()
 
-	segment, err := callLoopWithJob(ctx, r.l, r.jobID, func(sj *state.Job) (resultSegment, error) {
-		if err := r.l.checkResultReadable(sj); err != nil {
+	segment, err := runOnEventLoopWithJob(ctx, r.l, r.jobID, func(job *state.Job) (resultSegment, error) {
+		if err := r.l.checkResultReadable(job); err != nil {
 			return resultSegment{}, err
 		}
-		if r.isStaleRead && sj.Settings.VariablesForgotten {
+		if r.isStaleRead && job.Settings.VariablesForgotten {
 			return resultSegment{}, errMayRevealSecret
 		}
 		return r.takeNextSegment()
@@ -142,7 +142,7 @@ func (r *resultStream) run(ctx context.Context, sub *jobSubscriber) error {
 
 	for {
 		if segment.failedJobView != nil {
-			return jobOutcomeError(segment.failedJobView())
+			return failedJobError(segment.failedJobView())
 		}
 		if err := r.sendSegment(ctx, segment); err != nil {
 			return r.l.explainReadError(ctx, err, r.checkResultUnchanged)
@@ -156,7 +156,7 @@ func (r *resultStream) run(ctx context.Context, sub *jobSubscriber) error {
 				return err
 			}
 		}
-		segment, err = callLoopUnthrottled(ctx, r.l, r.takeNextSegment)
+		segment, err = runOnEventLoopUnthrottled(ctx, r.l, r.takeNextSegment)
 		if err != nil {
 			return err
 		}
@@ -169,33 +169,33 @@ func (r *resultStream) takeNextSegment() (resultSegment, error) {
 	if err := r.checkResultUnchanged(); err != nil {
 		return resultSegment{}, err
 	}
-	sj := r.l.ledger.State().Job(r.jobID)
-	if sj.Phase == state.PhaseFailed || sj.Phase == state.PhaseCancelled {
-		view, err := r.l.prepareViewWithAdvice(r.jobID)
+	job := r.l.ledger.State().Job(r.jobID)
+	if job.Phase == state.PhaseFailed || job.Phase == state.PhaseCancelled {
+		view, err := r.l.prepareJobViewWithAdvice(r.jobID)
 		return resultSegment{failedJobView: view}, err
 	}
-	isDone := sj.Phase == state.PhaseDone
+	isDone := job.Phase == state.PhaseDone
 	// A read-once result may have been sent in part by now, so this error replaces the end of its stream.
-	if isDone && sj.IsResultIncomplete() && !r.allowsPartial {
-		refusal := note.ResultIncomplete.New("job", r.l.jobIDs.format(r.jobID), "reason", explainIncompleteResult(sj))
+	if isDone && job.IsResultIncomplete() && !r.allowsPartialResult {
+		refusal := note.ResultIncomplete.New("job", r.l.idCodec.format(r.jobID), "reason", explainIncompleteResult(job))
 		return resultSegment{}, rpc.Refusal(api.Conflict, refusal)
 	}
-	if !isResultReadyToSend(sj) {
+	if !isResultReadyToSend(job) {
 		return resultSegment{}, nil
 	}
 
-	if err := r.initAndCheckPosition(sj); err != nil {
+	if err := r.initAndCheckReadPosition(job); err != nil {
 		return resultSegment{}, err
 	}
-	segment := resultSegment{consumesResult: sj.Settings.ReadOnce && !r.isStaleRead}
+	segment := resultSegment{releasesPartsAfterSend: job.Settings.ReadOnce && !r.isStaleRead}
 	if !r.isHeaderSent {
-		segment.header = newResultInfo(sj)
+		segment.header = newResultInfo(job)
 	}
 
-	stage := sj.ResultStage()
-	if r.unordered != nil {
+	stage := job.ResultStage()
+	if r.unorderedProgress != nil {
 		var err error
-		segment.parts, err = r.unordered.unsentParts(stage)
+		segment.parts, err = r.unorderedProgress.unsentParts(stage)
 		segment.isLast = isDone && len(segment.parts) == 0
 		return segment, err
 	}
@@ -213,49 +213,49 @@ func (r *resultStream) takeNextSegment() (resultSegment, error) {
 }
 
 // isResultReadyToSend reports whether a client may receive the finished parts of a job's result.
-func isResultReadyToSend(sj *state.Job) bool {
+func isResultReadyToSend(job *state.Job) bool {
 	switch {
-	case sj.ResultStage() == nil:
+	case job.ResultStage() == nil:
 		return false
-	case sj.Phase != state.PhaseDone && !sj.Settings.ReadOnce: // a kept result is sent only when the job is done
+	case job.Phase != state.PhaseDone && !job.Settings.ReadOnce: // a kept result is sent only when the job is done
 		return false
-	case sj.MayReplan(): // the last stage may still change
+	case job.MayReplan(): // the last stage may still change
 		return false
-	case sj.MayRestartWithWiderTypes() && !sj.Settings.CanReread: // the header's column types may still change
+	case job.MayRestartWithWiderTypes() && !job.Settings.CanReread: // the header's column types may still change
 		return false
 	}
-	return !sj.MayLoseResult()
+	return !job.MayRestartOnShuffleLoss()
 }
 
-func newResultInfo(sj *state.Job) *resultInfo {
-	stagePlan := sj.StagePlan(sj.ResultStageIndex())
+func newResultInfo(job *state.Job) *resultInfo {
+	stagePlan := job.StagePlan(job.ResultStageIndex())
 	return &resultInfo{
-		ResultHeader:        &pb.ResultHeader{Format: sj.Plan.ResultFormat, Columns: protocol.PublicColumns(sj.Plan.ResultColumns)},
-		version:             sj.RequiredFacts,
+		ResultHeader:        &pb.ResultHeader{Format: job.Plan.ResultFormat, Columns: protocol.PublicColumns(job.Plan.ResultColumns)},
+		jobVersion:          job.FactCountAtLastReset,
 		hasArrowFrames:      stagePlan.Output == workpb.OutputKind_OUTPUT_KIND_ARROW,
 		hasParquetRowGroups: stagePlan.Pieces,
-		emptyResultFile:     sj.Plan.EmptyResult,
+		emptyResultFile:     job.Plan.EmptyResult,
 	}
 }
 
-// initAndCheckPosition sets the position at which the read starts, and checks that the result still exists from that
+// initAndCheckReadPosition sets the position at which the read starts, and checks that the result still exists from that
 // position on.
-func (r *resultStream) initAndCheckPosition(sj *state.Job) error {
-	if !r.isPositionSet {
-		r.isPositionSet = true
-		r.resultVersion = proto.Uint64(sj.RequiredFacts)
+func (r *resultStream) initAndCheckReadPosition(job *state.Job) error {
+	if !r.isStartPositionSet {
+		r.isStartPositionSet = true
+		r.jobVersionAtStart = proto.Uint64(job.FactCountAtLastReset)
 		// The token counts outputs from the result's beginning, but the read starts after those that were released.
-		r.outputsToSkip -= sj.ResultOutputsRead
-		r.nextPosition = sj.ResultReadPosition
-		if sj.DeliversUnordered(sj.ResultStageIndex()) {
-			r.unordered = newUnorderedProgress(r.resumeToken)
-			r.outputsToSkip = 0
-			r.nextPosition = r.unordered.firstMissingFrom(0)
+		r.outputsToSkipOnResume -= job.ResultOutputsRead
+		r.nextPosition = job.ResultReadPosition
+		if job.DeliversOutputsUnordered(job.ResultStageIndex()) {
+			r.unorderedProgress = newUnorderedReadProgress(r.resumeToken)
+			r.outputsToSkipOnResume = 0
+			r.nextPosition = r.unorderedProgress.firstUnreceivedPosition(0)
 		}
 	}
 
-	if r.outputsToSkip < 0 || r.nextPosition < sj.ResultReadPosition {
-		return rpc.Errorf(api.Conflict, "the result of job %s was read already, and can be read once; submit the job again", r.l.jobIDs.format(r.jobID))
+	if r.outputsToSkipOnResume < 0 || r.nextPosition < job.ResultReadPosition {
+		return rpc.Errorf(api.Conflict, "the result of job %s was read already, and can be read once; submit the job again", r.l.idCodec.format(r.jobID))
 	}
 	return nil
 }
@@ -274,49 +274,49 @@ func (r *resultStream) sendSegment(ctx context.Context, segment resultSegment) e
 		if err != nil {
 			return err
 		}
-		if segment.consumesResult {
+		if segment.releasesPartsAfterSend {
 			r.releaseDeliveredParts(sentUpTo)
 		}
 	}
-	if segment.consumesResult && len(segment.parts) > 0 {
+	if segment.releasesPartsAfterSend && len(segment.parts) > 0 {
 		r.reportProgress(ledger.ResultSent{Job: r.jobID, To: r.nextPosition})
 	}
 
 	if !segment.isLast {
 		return nil
 	}
-	if r.outputsToSkip > 0 {
-		return rpc.Errorf(api.Conflict, "the resume position is %d outputs past the end of the result; read it again from its beginning", r.outputsToSkip)
+	if r.outputsToSkipOnResume > 0 {
+		return rpc.Errorf(api.Conflict, "the resume position is %d outputs past the end of the result; read it again from its beginning", r.outputsToSkipOnResume)
 	}
-	if segment.consumesResult {
-		r.scheduleFinalRelease()
+	if segment.releasesPartsAfterSend {
+		r.scheduleReleaseOfLastParts()
 	}
 	return nil
 }
 
 // sendPart writes a part, and returns the position up to which all parts are written.
 func (r *resultStream) sendPart(ctx context.Context, p resultPart) (model.Position, error) {
-	if r.unordered == nil {
+	if r.unorderedProgress == nil {
 		return p.to, r.sendPartOutputs(ctx, p, func() {})
 	}
 	err := r.sendUnorderedPart(ctx, p)
-	r.nextPosition = r.unordered.firstMissingFrom(0)
+	r.nextPosition = r.unorderedProgress.firstUnreceivedPosition(0)
 	return r.nextPosition, err
 }
 
 // sendPartOutputs writes those outputs of a part that the client doesn't have yet. For each output, it calls
 // beforeOutputEnd just before it writes the end of the output.
 func (r *resultStream) sendPartOutputs(ctx context.Context, p resultPart, beforeOutputEnd func()) error {
-	if r.outputsToSkip >= p.GetBatchCount() {
-		r.outputsToSkip -= p.GetBatchCount()
+	if r.outputsToSkipOnResume >= p.GetBatchCount() {
+		r.outputsToSkipOnResume -= p.GetBatchCount()
 		return nil
 	}
 
 	return r.l.c.forEachFrame(ctx, p.Output, &r.buffer, func(frame []byte) error {
 		isOutputEnd := frame == nil
-		if r.outputsToSkip > 0 {
+		if r.outputsToSkipOnResume > 0 {
 			if isOutputEnd {
-				r.outputsToSkip--
+				r.outputsToSkipOnResume--
 			}
 			return nil
 		}
@@ -330,57 +330,57 @@ func (r *resultStream) sendPartOutputs(ctx context.Context, p resultPart, before
 }
 
 // checkResultReadable returns an error if a job has no result that a client can read.
-func (l *leader) checkResultReadable(sj *state.Job) error {
-	if sj.PlanOnly {
-		return rpc.Errorf(api.Conflict, "job %s was only planned: it has no result", l.jobIDs.format(sj.ID))
+func (l *leader) checkResultReadable(job *state.Job) error {
+	if job.PlanOnly {
+		return rpc.Errorf(api.Conflict, "job %s was only planned: it has no result", l.idCodec.format(job.ID))
 	}
-	if !wire.HasExternalOutput(sj.EncodedSpec) {
+	if !wire.HasExternalOutput(job.EncodedSpec) {
 		return nil
 	}
 
-	sink := wire.DecodeSpec(sj.EncodedSpec).GetSink()
+	sink := wire.DecodeSpec(job.EncodedSpec).GetSink()
 	if files := sink.GetFiles(); files != nil {
-		return rpc.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.jobIDs.format(sj.ID), files.GetFolder())
+		return rpc.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.idCodec.format(job.ID), files.GetFolder())
 	}
-	return rpc.Errorf(api.Conflict, "the result of job %s goes to %s; read it there", l.jobIDs.format(sj.ID), jobspec.Destination(sink))
+	return rpc.Errorf(api.Conflict, "the result of job %s goes to %s; read it there", l.idCodec.format(job.ID), jobspec.Destination(sink))
 }
 
 // checkResultUnchanged returns an error if the result has been deleted or replaced since the client began to read it.
 // It runs on the event loop.
 func (r *resultStream) checkResultUnchanged() error {
-	switch sj := r.l.ledger.State().Job(r.jobID); {
-	case sj == nil:
+	switch job := r.l.ledger.State().Job(r.jobID); {
+	case job == nil:
 		return r.l.jobNotFoundError(r.jobID)
-	case r.resultVersion == nil || *r.resultVersion == sj.RequiredFacts:
+	case r.jobVersionAtStart == nil || *r.jobVersionAtStart == job.FactCountAtLastReset:
 		return nil
 	// A job with a read-once result can't be retried, so it must have been restarted.
-	case sj.Settings.ReadOnce:
-		return rpc.Restarted(r.l.jobIDs.format(r.jobID))
+	case job.Settings.ReadOnce:
+		return rpc.Restarted(r.l.idCodec.format(r.jobID))
 	}
-	return rpc.Errorf(api.Conflict, "a retry of dead letters changed the result of job %s while you were reading it; read it again", r.l.jobIDs.format(r.jobID))
+	return rpc.Errorf(api.Conflict, "a retry of dead letters changed the result of job %s while you were reading it; read it again", r.l.idCodec.format(r.jobID))
 }
 
 // explainIncompleteResult says what the result of an incomplete job lacks.
-func explainIncompleteResult(sj *state.Job) string {
+func explainIncompleteResult(job *state.Job) string {
 	var reasons []string
-	if failed := sj.BadRecordCount(); failed > 0 {
+	if failed := job.BadRecordCount(); failed > 0 {
 		var items int64
-		for _, stage := range sj.Stages {
-			if stage != nil && stage.AllRoundTotals().Counters.GetRecordsSkipped() > 0 {
-				items += stage.AllRoundTotals().Counters.GetRecordsIn()
+		for _, stage := range job.Stages {
+			if stage != nil && stage.CumulativeTotals().Counters.GetRecordsSkipped() > 0 {
+				items += stage.CumulativeTotals().Counters.GetRecordsIn()
 			}
 		}
 		reasons = append(reasons, fmt.Sprintf("%s failed, out of %d", placement.FormatCount(int(failed), "item", "items"), max(items, failed)))
 	}
-	if sj.HasSkippedInput() {
+	if job.HasSkippedInput() {
 		reasons = append(reasons, "the job has skipped input that needs your decision (see its notes)")
 	}
 	return strings.Join(reasons, ", and ")
 }
 
-// jobOutcomeError returns the error that a client gets when it reads the result of a failed or cancelled job. It
+// failedJobError returns the error that a client gets when it reads the result of a failed or cancelled job. It
 // returns nil for other jobs.
-func jobOutcomeError(view *pb.Job) error {
+func failedJobError(view *pb.Job) error {
 	switch view.GetState() {
 	case pb.JobState_JOB_STATE_FAILED:
 		return &api.Error{Code: api.Failed, Message: view.GetFailure().GetMessage(), Failure: view.GetFailure()}

@@ -190,7 +190,7 @@ func TestReadResult_ReturnsEmptyResult(t *testing.T) {
 	})
 }
 
-func TestReadResult_KeptResultWaitsForJobEnd(t *testing.T) {
+func TestReadResult_WaitsForJobEndByDefault(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w1", 1)
 		submit := func() string {
@@ -346,7 +346,7 @@ func TestReadResult_DamagedOutputIsError(t *testing.T) {
 }
 
 func TestReadResult_FailsOnFileSinkLimitOrShutdown(t *testing.T) {
-	withCoordinator(t, Config{MaxReaders: 1}, func(w *testCoordinator) {
+	withCoordinator(t, Config{MaxResultReaders: 1}, func(w *testCoordinator) {
 		files := w.submitReadOnce("", func(s *pb.JobSpec) { s.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out"}} })
 		_, err := w.client.Result(w.ctx, files.GetId())
 		if e := w.wantError("the result of a file sink", err, api.Conflict); !strings.Contains(e.Message, "/out") {

@@ -12,26 +12,26 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// unorderedProgress tracks a client's progress in an unordered result, whose parts are sent as soon as they are done.
+// unorderedReadProgress tracks a client's progress in an unordered result, whose parts are sent as soon as they are done.
 // The ledger doesn't know in which order the parts were sent, so the client's resume token lists the ranges that the
 // client has received.
 //
 // In the token, ReadBounds contains the start and the end of each received range, in ascending order. At most one more
 // part has been sent partly: it starts at PartialRangeFrom, and the client has PartialRangeOutputs of its outputs.
-type unorderedProgress struct {
+type unorderedReadProgress struct {
 	receivedRanges batching.PositionSet
 	resumeToken    *workpb.ResumeToken
 }
 
-func newUnorderedProgress(token *workpb.ResumeToken) *unorderedProgress {
-	u := &unorderedProgress{resumeToken: token}
+func newUnorderedReadProgress(token *workpb.ResumeToken) *unorderedReadProgress {
+	u := &unorderedReadProgress{resumeToken: token}
 	for bounds := range slices.Chunk(token.ReadBounds, 2) {
 		u.receivedRanges.Add(model.Position(bounds[0]), model.Position(bounds[1]))
 	}
 	return u
 }
 
-// hasValidRanges reports whether the ranges in a client's resume token are well formed, as newUnorderedProgress
+// hasValidRanges reports whether the ranges in a client's resume token are well formed, as newUnorderedReadProgress
 // requires.
 func hasValidRanges(token *workpb.ResumeToken) bool {
 	bounds := token.ReadBounds
@@ -39,9 +39,9 @@ func hasValidRanges(token *workpb.ResumeToken) bool {
 	return token.PartialRangeOutputs >= 0 && len(bounds)%2 == 0 && ascendFromZero
 }
 
-// firstMissingFrom returns the first position that the client doesn't have yet. The search starts at the given
+// firstUnreceivedPosition returns the first position that the client doesn't have yet. The search starts at the given
 // position.
-func (u *unorderedProgress) firstMissingFrom(at model.Position) model.Position {
+func (u *unorderedReadProgress) firstUnreceivedPosition(at model.Position) model.Position {
 	if u.receivedRanges.Overlaps(at, at+1) {
 		return u.receivedRanges.List[u.receivedRanges.FirstEndingAfter(at)].To
 	}
@@ -49,12 +49,12 @@ func (u *unorderedProgress) firstMissingFrom(at model.Position) model.Position {
 }
 
 // unsentParts returns finished parts that the reader doesn't have yet. A partly sent part comes first.
-func (u *unorderedProgress) unsentParts(stage *state.Stage) (parts []resultPart, _ error) {
+func (u *unorderedReadProgress) unsentParts(stage *state.Stage) (parts []resultPart, _ error) {
 	done := &stage.DoneRanges
-	at := u.firstMissingFrom(0)
+	at := u.firstUnreceivedPosition(0)
 	maxParts := maxPartsPerGroup
 	partial := model.Position(u.resumeToken.PartialRangeFrom)
-	if isMissing := u.firstMissingFrom(partial) == partial; isMissing && done.Overlaps(partial, partial+1) {
+	if isMissing := u.firstUnreceivedPosition(partial) == partial; isMissing && done.Overlaps(partial, partial+1) {
 		at = partial
 		maxParts = 1
 	}
@@ -65,8 +65,8 @@ func (u *unorderedProgress) unsentParts(stage *state.Stage) (parts []resultPart,
 			break
 		}
 		span := done.List[i]
-		at = u.firstMissingFrom(span.To)
-		if u.firstMissingFrom(span.From) >= span.To {
+		at = u.firstUnreceivedPosition(span.To)
+		if u.firstUnreceivedPosition(span.From) >= span.To {
 			continue // the client has all of this part
 		}
 		// The client has only some of this part, so the read can't resume. That happens if outputs were merged
@@ -80,7 +80,7 @@ func (u *unorderedProgress) unsentParts(stage *state.Stage) (parts []resultPart,
 }
 
 // markReceived records that the client has received a part, and updates the resume token.
-func (u *unorderedProgress) markReceived(p resultPart) {
+func (u *unorderedReadProgress) markReceived(p resultPart) {
 	u.receivedRanges.Add(p.from, p.to)
 	u.resumeToken.ReadBounds = u.resumeToken.ReadBounds[:0]
 	u.resumeToken.PartialRangeOutputs = 0
@@ -92,14 +92,14 @@ func (u *unorderedProgress) markReceived(p resultPart) {
 // sendUnorderedPart is like sendPartOutputs, but for an unordered result. The resume token is sent at the end of each
 // output, so sendUnorderedPart updates the token just before that.
 func (r *resultStream) sendUnorderedPart(ctx context.Context, p resultPart) error {
-	progress := r.unordered
+	progress := r.unorderedProgress
 	if progress.resumeToken.PartialRangeOutputs >= p.GetBatchCount() {
 		progress.markReceived(p)
 		return nil
 	}
 
 	progress.resumeToken.PartialRangeFrom = int64(p.from)
-	r.outputsToSkip = progress.resumeToken.PartialRangeOutputs
+	r.outputsToSkipOnResume = progress.resumeToken.PartialRangeOutputs
 	return r.sendPartOutputs(ctx, p, func() {
 		progress.resumeToken.PartialRangeOutputs++
 		if progress.resumeToken.PartialRangeOutputs == p.BatchCount {

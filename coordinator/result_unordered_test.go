@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestReadResult_UnorderedResumesAfterEachChunk(t *testing.T) {
+func TestReadResult_UnorderedReadCanResumeAfterAnyChunk(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.openSession()
 		f.handshake(&workpb.Attach{Worker: "w1", Session: 1, Incarnation: 1, ProtocolVersion: protocol.Version, Slots: 4, Processors: []string{"sql", "command:*"}})

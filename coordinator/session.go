@@ -36,13 +36,13 @@ func (s *workerService) Session(stream grpc.BidiStreamingServer[workpb.SessionRe
 	l, err := s.c.requireLeader(stream.Context())
 	if err != nil {
 		if api.CodeOf(err) == api.NotLeader {
-			s.c.enqueueInAnyTerm(s.c.loop.recordWorkerAttachAttempt)
+			s.c.enqueueInAnyRole(s.c.loop.recordWorkerAttachAttempt)
 		}
 		return err
 	}
 
 	serve := func(ctx context.Context) error { return l.serveSession(ctx, stream) }
-	return l.serveUntilFirstReturns(stream.Context(), l.termCtx, serve)
+	return l.runHandlersUntilOneReturns(stream.Context(), l.leaderTermCtx, serve)
 }
 
 // session is one worker's session. Only the event loop may use the last group of fields.
@@ -53,13 +53,13 @@ type session struct {
 	outbox       *outbox
 	attachInfo   attachInfo
 
-	leaseSigner         leaseSigner
-	unsignedWarningOnce sync.Once // ensures that only the first invalid signature is logged
+	leaseSigner             leaseSigner
+	badSignatureWarningOnce sync.Once // ensures that only the first invalid signature is logged
 
-	pendingMessage *workpb.SessionResponse // collects orders until the next flush
-	knownJobs      sentJobDataByID
-	isDraining     bool
-	sentStoreProbe string // the name of the store probe that was last sent to the worker
+	pendingMessage       *workpb.SessionResponse // collects orders until the next flush
+	sentJobData          sentJobDataByID
+	isDraining           bool
+	sentStoreProbeObject string // the name of the store probe that was last sent to the worker
 }
 
 type sessionStream interface {
@@ -88,7 +88,7 @@ func (l *leader) serveSession(ctx context.Context, stream sessionStream) error {
 		outbox:       newOutbox(l.c.config.MaxQueuedOrders),
 		attachInfo:   newAttachInfo(ctx, attach),
 		leaseSigner:  l.c.signerForCaller(ctx, attach.GetWorker()),
-		knownJobs:    make(sentJobDataByID),
+		sentJobData:  make(sentJobDataByID),
 	}
 
 	// Remove unsigned leases from the message before it becomes an event, so that the ledger never adopts them.
@@ -109,7 +109,7 @@ func (l *leader) serveSession(ctx context.Context, stream sessionStream) error {
 	if err := l.handleRequest(ctx, s, first); err != nil {
 		return err
 	}
-	return l.serveUntilFirstReturns(ctx, l.termCtx,
+	return l.runHandlersUntilOneReturns(ctx, l.leaderTermCtx,
 		func(ctx context.Context) error { return l.receiveRequests(ctx, s, stream) },
 		func(ctx context.Context) error { return l.sendResponses(ctx, s, stream) })
 }
@@ -156,7 +156,7 @@ func (l *leader) handleRequest(ctx context.Context, s *session, request *workpb.
 			l.warnIfWorkerUnsuitable(s.worker, o)
 		}
 		for _, job := range request.GetLogFlushedJobs() {
-			l.recordLogFlushed(s.worker, model.JobID(job))
+			l.recordWorkerLogFlushed(s.worker, model.JobID(job))
 		}
 		for _, e := range events {
 			l.applyEvent(e)

@@ -33,20 +33,20 @@ const (
 
 // attachInfo holds the fields of an Attach message that are used only to display and probe the worker.
 type attachInfo struct {
-	incarnation    uint64
-	version        string
-	dataRoots      []string
-	remoteAddress  string // the remote address of the worker's session
-	hostName       string
-	machineAddress string // see peerMachineAddress
+	workerIncarnation uint64
+	workerVersion     string
+	dataRoots         []string
+	remoteAddress     string // the remote address of the worker's session
+	hostName          string
+	machineAddress    string // see peerMachineAddress
 }
 
 func newAttachInfo(ctx context.Context, a *workpb.Attach) attachInfo {
 	info := attachInfo{
-		incarnation:   a.GetIncarnation(),
-		version:       a.GetVersion(),
-		dataRoots:     a.GetDataRoots(),
-		remoteAddress: "an unknown address",
+		workerIncarnation: a.GetIncarnation(),
+		workerVersion:     a.GetVersion(),
+		dataRoots:         a.GetDataRoots(),
+		remoteAddress:     "an unknown address",
 	}
 	if p, ok := peer.FromContext(ctx); ok {
 		info.remoteAddress = p.Addr.String()
@@ -60,16 +60,16 @@ func newAttachInfo(ctx context.Context, a *workpb.Attach) attachInfo {
 // The ledger can still refuse a worker that passes these checks, for example because its name is taken.
 func (l *leader) admitWorker(ctx context.Context, a *workpb.Attach) error {
 	// Check the log first, because the other refusals would make another cluster's worker exit.
-	if err := l.checkRequiredLog(a); err != nil {
+	if err := l.checkWorkerBelongsToCluster(a); err != nil {
 		return err
 	}
 	if err := checkAttach(a, l.c.config.Version); err != nil {
 		return err
 	}
-	if err := identity.RequireName(ctx, a.GetWorker()); err != nil {
+	if err := identity.RequireNameMatchesCert(ctx, a.GetWorker()); err != nil {
 		return err
 	}
-	if err := l.c.config.checkStoreAccess(a); err != nil {
+	if err := l.c.config.checkWorkerStoreAccess(a); err != nil {
 		l.logger.Warn("session refused", "worker", a.GetWorker(), "reason", err)
 		return err
 	}
@@ -98,19 +98,19 @@ func checkAttach(a *workpb.Attach, version string) error {
 	return nil
 }
 
-// checkRequiredLog refuses a worker that belongs to another cluster. The refusal is temporary, so that the worker keeps
+// checkWorkerBelongsToCluster refuses a worker that belongs to another cluster. The refusal is temporary, so that the worker keeps
 // its leases and continues to look for its own coordinator.
-func (l *leader) checkRequiredLog(a *workpb.Attach) error {
-	if required := a.GetRequiredLogName(); len(required) > 0 && !bytes.Equal(required, l.logName[:]) {
+func (l *leader) checkWorkerBelongsToCluster(a *workpb.Attach) error {
+	if required := a.GetExpectedLogName(); len(required) > 0 && !bytes.Equal(required, l.logName[:]) {
 		return rpc.Errorf(api.Unavailable, "the coordinator at %s uses a different store than this worker's cluster; "+
 			"to move the worker there, restart it with that coordinator's --join or --token", l.c.config.Address)
 	}
 	return nil
 }
 
-// checkStoreAccess rejects a worker that has direct access to the store, if Config.PrivateStore forbids that.
-func (c Config) checkStoreAccess(a *workpb.Attach) error {
-	if c.PrivateStore && a.GetReadsPrivateStore() {
+// checkWorkerStoreAccess rejects a worker that has direct access to the store, if Config.ProxyWorkerStoreAccess forbids that.
+func (c Config) checkWorkerStoreAccess(a *workpb.Attach) error {
+	if c.ProxyWorkerStoreAccess && a.GetReadsPrivateStore() {
 		return rpc.Errorf(api.Forbidden, "worker %s can read the coordinator's store %s, which holds everyone's jobs and results: "+
 			"run the worker as a user or on a machine without access to the store; "+
 			"if you trust all workers, or are trying Millrace on one machine, start the coordinator with --share-store", a.GetWorker(), c.StoreURL)

@@ -119,11 +119,11 @@ func TestAttach_NameConflictShowsBothAddresses(t *testing.T) {
 	})
 }
 
-func TestAttach_RefusesWorkerOfAnotherLog(t *testing.T) {
+func TestAttach_RefusesWorkerOfAnotherCluster(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		stranger := w.openSession()
 		stranger.send(&workpb.SessionRequest{Attach: newAttach(func(a *workpb.Attach) {
-			a.RequiredLogName = []byte("some other store")
+			a.ExpectedLogName = []byte("some other store")
 			a.ProtocolVersion++ // this must not make the refusal permanent
 		})})
 		w.wantError("a worker of another log", stranger.awaitSessionEnd(), api.Unavailable)
@@ -133,6 +133,6 @@ func TestAttach_RefusesWorkerOfAnotherLog(t *testing.T) {
 		if len(log) != 16 {
 			t.Errorf("got the log name %x, want 16 bytes", log)
 		}
-		w.openSession().handshake(newAttach(func(a *workpb.Attach) { a.Session, a.RequiredLogName = 2, log }))
+		w.openSession().handshake(newAttach(func(a *workpb.Attach) { a.Session, a.ExpectedLogName = 2, log }))
 	})
 }

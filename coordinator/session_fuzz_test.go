@@ -41,7 +41,7 @@ func newHostileWorker(t *testing.T, choices []byte) *hostileWorker {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.loop.openLogOrLead(); err != nil {
+	if _, err := c.loop.openLogOrBecomeLeader(); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { c.loop.close(); close(c.loopStopped); c.goroutines.closeAndWait() })
@@ -77,7 +77,7 @@ func (h *hostileWorker) randomFence() *workpb.Fence {
 	if l := h.randomGrantedLease(); l != nil {
 		return l.GetFence()
 	}
-	return &workpb.Fence{LogId: uint64(h.leader.termFence.LogID) + uint64(h.pick(2)), Term: uint64(h.edgeValue()), LeaseNumber: uint64(h.edgeValue())}
+	return &workpb.Fence{LogId: uint64(h.leader.leaderTermFence.LogID) + uint64(h.pick(2)), Term: uint64(h.edgeValue()), LeaseNumber: uint64(h.edgeValue())}
 }
 
 func (h *hostileWorker) randomRange() *pb.Range {
@@ -196,7 +196,7 @@ func (h *hostileWorker) attach() {
 	e := wire.BuildAttachedEvent(roundTrip(h.t, a))
 	h.activeSession = &session{
 		worker: e.ID, id: e.Session, endWithError: func(error) {},
-		outbox: newOutbox(1000), knownJobs: make(sentJobDataByID),
+		outbox: newOutbox(1000), sentJobData: make(sentJobDataByID),
 	}
 	h.leader.attachSession(h.activeSession, e)
 }
@@ -337,7 +337,7 @@ func FuzzHostileWorker(f *testing.F) {
 			h.ledger.JobDetail(j.ID, h.now)
 			wire.BuildExplainResponse(v, h.ledger.WaitReasons(v.ID))
 			wire.RunningBatchesToProto(v.Plan, h.ledger.JobLeaseViews(v.ID, maxExplainedBatches, h.now))
-			if _, err := (&replayFinder{l: h.leader, job: v.Job}).findBatch(nil); err != nil && api.CodeOf(err) == api.Internal {
+			if _, err := (&replayBatchFinder{l: h.leader, job: v.Job}).findBatch(nil); err != nil && api.CodeOf(err) == api.Internal {
 				t.Errorf("replaying the failed batch: %v", err)
 			}
 			r := &resultStream{l: h.leader, jobID: v.ID}

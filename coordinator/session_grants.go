@@ -19,8 +19,8 @@ import (
 // sendGrant adds a signed lease to the worker's pending message.
 func (l *leader) sendGrant(grant ledger.Grant) {
 	lease := grant.Lease
-	l.notifyPartner(lease)
-	out := l.pendingMessageFor(grant.Worker, grant.Session)
+	l.notifyShufflePartner(lease)
+	out := l.getOrCreatePendingMessage(grant.Worker, grant.Session)
 	if out == nil {
 		return
 	}
@@ -33,13 +33,13 @@ func (l *leader) sendGrant(grant ledger.Grant) {
 
 	// Send the stage's context, unless the worker already has it.
 	sent := l.trackJobInSession(s, job.ID)
-	hasContext := sent.hasContext(stageContext.Digest)
+	hasContext := sent.hasJobContext(stageContext.Digest)
 	if !hasContext {
 		// If the pending message announces the end of this job, the job has been retried since. Flush that message,
 		// so that it arrives before the new grant.
 		if slices.Contains(out.EndedJobs, uint64(job.ID)) {
 			l.flushSessions()
-			out = l.pendingMessageFor(grant.Worker, grant.Session)
+			out = l.getOrCreatePendingMessage(grant.Worker, grant.Session)
 		}
 		out.JobContexts = append(out.JobContexts, stageContext)
 	}
@@ -47,9 +47,9 @@ func (l *leader) sendGrant(grant ledger.Grant) {
 	lease.ContextDigest = stageContext.Digest
 
 	// Omit the inputs if they are the same as in the job's previous grant.
-	inputs := newSharedInputsKey(lease, job)
-	hasSameInputs := inputs != sharedInputsKey{} && inputs == sent.lastSharedInputs
-	sent.lastSharedInputs = inputs
+	inputs := newBroadcastInputsKey(lease, job)
+	hasSameInputs := inputs != broadcastInputsKey{} && inputs == sent.lastBroadcastInputs
+	sent.lastBroadcastInputs = inputs
 	lease.ReusesInputs = hasContext && hasSameInputs
 	if lease.ReusesInputs {
 		lease.Inputs = nil
@@ -63,24 +63,24 @@ func (l *leader) sendGrant(grant ledger.Grant) {
 	}
 }
 
-// notifyPartner orders a lease's partner, which keeps the second copy of its output, to accept copies for the job. It
+// notifyShufflePartner orders a lease's partner, which keeps the second copy of its output, to accept copies for the job. It
 // does so only once for each job and session.
-func (l *leader) notifyPartner(lease *workpb.Lease) {
+func (l *leader) notifyShufflePartner(lease *workpb.Lease) {
 	s := l.sessions[model.WorkerID(lease.Partner.GetWorker())]
 	if s == nil {
 		return
 	}
 	job := lease.Range.Job
 	sent := l.trackJobInSession(s, model.JobID(job))
-	if sent.isPartner {
+	if sent.isShufflePartner {
 		return
 	}
 
-	sent.isPartner = true
+	sent.isShufflePartner = true
 	if slices.Contains(s.pendingMessage.GetEndedJobs(), job) { // the job has been retried since; see reopensEndedJob
 		l.flushSessions()
 	}
-	out := l.pendingMessageFor(s.worker, s.id)
+	out := l.getOrCreatePendingMessage(s.worker, s.id)
 	out.PartnerJobs = append(out.PartnerJobs, job)
 }
 
@@ -93,32 +93,32 @@ type sentJobDataByID map[model.JobID]*sentJobData
 // session, change only with a grant, and are dropped when the job ends. The worker sees every grant of its session in
 // order, even one that it refuses. A message that can't be sent ends the session.
 type sentJobData struct {
-	contextDigestsByStage map[uint32]string // for each stage, the digest of its latest grant's context
-	lastSharedInputs      sharedInputsKey   // the inputs of the job's latest grant
-	isPartner             bool              // the worker has been told to accept copies of the job's outputs
+	contextDigestsByStage map[uint32]string  // for each stage, the digest of its latest grant's context
+	lastBroadcastInputs   broadcastInputsKey // the inputs of the job's latest grant
+	isShufflePartner      bool               // the worker has been told to accept copies of the job's outputs
 }
 
-// hasContext reports whether the worker keeps the context with the given digest.
-func (d *sentJobData) hasContext(digest string) bool {
+// hasJobContext reports whether the worker keeps the context with the given digest.
+func (d *sentJobData) hasJobContext(digest string) bool {
 	return slices.Contains(slices.Collect(maps.Values(d.contextDigestsByStage)), digest)
 }
 
-// sharedInputsKey identifies the outputs that all batches of a stage read in common. It is zero for a lease that has
+// broadcastInputsKey identifies the outputs that all batches of a stage read in common. It is zero for a lease that has
 // its own inputs.
-type sharedInputsKey struct {
-	requiredFacts uint64 // distinguishes the runs of a job
-	stage         uint32
+type broadcastInputsKey struct {
+	jobVersion uint64 // distinguishes the runs of a job
+	stage      uint32
 }
 
-func newSharedInputsKey(lease *workpb.Lease, job *state.Job) sharedInputsKey {
+func newBroadcastInputsKey(lease *workpb.Lease, job *state.Job) broadcastInputsKey {
 	if lease.Kind != model.KindProcess {
-		return sharedInputsKey{}
+		return broadcastInputsKey{}
 	}
 	// A forward read gives each batch its own part of the upstream stage's outputs.
 	isForward := func(r *workpb.StageRead) bool { return r.Mode == workpb.ReadMode_READ_MODE_FORWARD }
 	reads := model.StageReads(job.Plan, int(lease.Range.Stage))
 	if len(reads) == 0 || slices.ContainsFunc(reads, isForward) {
-		return sharedInputsKey{}
+		return broadcastInputsKey{}
 	}
-	return sharedInputsKey{requiredFacts: job.RequiredFacts, stage: lease.Range.Stage}
+	return broadcastInputsKey{jobVersion: job.FactCountAtLastReset, stage: lease.Range.Stage}
 }

@@ -8,9 +8,9 @@ import (
 	"github.com/millrace/millrace/internal/base/connlimit"
 )
 
-// hostMachines records the machines from which each host name is attached. It serves only to warn about machines
+// machinesByHostName records the machines from which each host name is attached. It serves only to warn about machines
 // that share a name, which the ledger treats as one host. The zero value is ready to use.
-type hostMachines struct {
+type machinesByHostName struct {
 	sessionCounts map[string]map[string]int // the number of current sessions, by host name and machine
 	warningLimit  connlimit.LogLimit
 }
@@ -28,7 +28,7 @@ func peerMachineAddress(p *peer.Peer) string {
 
 // addSession records a session. If it is the first from its machine, addSession returns another machine with the same
 // host name, if there is one.
-func (h *hostMachines) addSession(s *session) (otherMachine string) {
+func (h *machinesByHostName) addSession(s *session) (otherMachine string) {
 	host, machine := s.attachInfo.hostName, s.attachInfo.machineAddress
 	if h.sessionCounts == nil {
 		h.sessionCounts = map[string]map[string]int{}
@@ -48,7 +48,7 @@ func (h *hostMachines) addSession(s *session) (otherMachine string) {
 }
 
 // removeSession forgets a session that was added.
-func (h *hostMachines) removeSession(s *session) {
+func (h *machinesByHostName) removeSession(s *session) {
 	host, machine := s.attachInfo.hostName, s.attachInfo.machineAddress
 	machines := h.sessionCounts[host]
 	machines[machine]--
@@ -62,11 +62,11 @@ func (h *hostMachines) removeSession(s *session) {
 
 // recordHostName records a new session, and warns if another machine uses the same host name.
 func (l *leader) recordHostName(s *session) {
-	other := l.hostMachines.addSession(s)
+	other := l.machinesByHostName.addSession(s)
 	if other == "" {
 		return
 	}
-	if _, ok := l.hostMachines.warningLimit.Allow(s.attachInfo.hostName, l.clockAdvancedAt); ok {
+	if _, ok := l.machinesByHostName.warningLimit.Allow(s.attachInfo.hostName, l.clockAdvancedAt); ok {
 		l.logger.Warn("workers at two addresses use the same host name, so a batch that fails on one may not be retried on the other; "+
 			"if these are different machines, give each its own --host", "host", s.attachInfo.hostName, "address", s.attachInfo.machineAddress, "other", other)
 	}

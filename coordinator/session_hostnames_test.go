@@ -29,8 +29,8 @@ func TestLogging_WarnsOfMachinesSharingHostName(t *testing.T) {
 	attach("head", "10.0.0.1", "10.0.0.1", false)
 	attach("head", "10.0.0.2", "10.0.0.1", true)
 
-	l.hostMachines.removeSession(attach("ubuntu", "10.0.0.3", "10.0.0.1", false))
+	l.machinesByHostName.removeSession(attach("ubuntu", "10.0.0.3", "10.0.0.1", false))
 	attach("ubuntu", "10.0.0.4", "10.0.0.1", false) // the machine has a new address
-	l.hostMachines.removeSession(attach("ubuntu", "10.0.0.4", "10.0.0.1", false))
+	l.machinesByHostName.removeSession(attach("ubuntu", "10.0.0.4", "10.0.0.1", false))
 	attach("ubuntu", "10.0.0.5", "10.0.0.1", true)
 }

@@ -21,7 +21,7 @@ import (
 
 // attachSession asks the ledger to accept a new session.
 func (l *leader) attachSession(s *session, e ledger.WorkerAttached) {
-	if view, known := l.ledger.WorkerView(s.worker, l.now); known && view.IsRestartedAs(e.Hello) {
+	if view, known := l.ledger.WorkerView(s.worker, l.now); known && view.IsReplacedAfterCrashBy(e.Hello) {
 		l.workerCrashCount += int64(e.LastCrash.Count - view.LastCrash.Count)
 		l.logger.Warn("worker crashed, and was restarted", "worker", string(s.worker), "reason", e.LastCrash.Reason, "crashes", e.LastCrash.Count)
 	}
@@ -33,7 +33,7 @@ func (l *leader) attachSession(s *session, e ledger.WorkerAttached) {
 
 	if l.sessions[s.worker] == s { // the ledger has accepted the session
 		l.logger.Info("worker attached", "worker", string(s.worker), "session", uint64(s.id),
-			"slots", e.Slots, "leases", len(e.Leases), "version", s.attachInfo.version, "peer", s.attachInfo.remoteAddress)
+			"slots", e.Slots, "leases", len(e.Leases), "version", s.attachInfo.workerVersion, "peer", s.attachInfo.remoteAddress)
 		l.recordHostName(s)
 	}
 }
@@ -42,7 +42,7 @@ func (l *leader) attachSession(s *session, e ledger.WorkerAttached) {
 func (l *leader) handleAttached(e ledger.AcceptSession) {
 	s := l.attachingSession
 	if previous := l.sessions[e.Worker]; previous != nil {
-		l.hostMachines.removeSession(previous)
+		l.machinesByHostName.removeSession(previous)
 		previous.endWithError(rpc.Errorf(api.Stale, "worker %s has begun a newer session, %d", e.Worker, e.Session))
 	}
 	l.sessions[e.Worker] = s
@@ -50,7 +50,7 @@ func (l *leader) handleAttached(e ledger.AcceptSession) {
 	info.stopPortProbe()
 	info.attachInfo = s.attachInfo
 
-	s.sentStoreProbe = l.c.currentStoreProbe()
+	s.sentStoreProbeObject = l.c.currentStoreProbeObject()
 	response := &workpb.Attached{
 		Version:           l.c.config.Version,
 		ProtocolVersion:   protocol.Version,
@@ -59,8 +59,8 @@ func (l *leader) handleAttached(e ledger.AcceptSession) {
 		LeaseDuration:     durationpb.New(e.LeaseDuration),
 		HeartbeatInterval: durationpb.New(e.HeartbeatInterval),
 		StoreAddress:      l.c.config.StoreURL,
-		StoreProbe:        s.sentStoreProbe,
-		IsStorePrivate:    l.c.config.PrivateStore,
+		StoreProbe:        s.sentStoreProbeObject,
+		IsStorePrivate:    l.c.config.ProxyWorkerStoreAccess,
 	}
 	for _, f := range e.LeasesToKeep {
 		response.LeasesToKeep = append(response.LeasesToKeep, f.Proto())
@@ -69,7 +69,7 @@ func (l *leader) handleAttached(e ledger.AcceptSession) {
 		response.LeasesToDrop = append(response.LeasesToDrop, f.Proto())
 	}
 
-	out := l.pendingMessageFor(e.Worker, e.Session)
+	out := l.getOrCreatePendingMessage(e.Worker, e.Session)
 	out.Attached = response
 	out.Bans = l.buildBansMessage()
 }
@@ -77,7 +77,7 @@ func (l *leader) handleAttached(e ledger.AcceptSession) {
 // refuseSession ends a session that the ledger has refused.
 func (l *leader) refuseSession(e ledger.RefuseSession) {
 	s := l.attachingSession
-	if _, ok := l.refusalLogLimit.Allow(fmt.Sprint(e.Worker, " ", e.Kind), l.clockAdvancedAt); ok {
+	if _, ok := l.sessionRefusalLogLimit.Allow(fmt.Sprint(e.Worker, " ", e.Kind), l.clockAdvancedAt); ok {
 		l.logger.Warn("session refused", "worker", string(e.Worker), "session", uint64(e.Session), "reason", e.Reason, "peer", s.attachInfo.remoteAddress)
 	}
 
@@ -104,9 +104,9 @@ func (l *leader) reconcileWorkerJobs(s *session, jobs []uint64) {
 	for _, number := range jobs {
 		id := model.JobID(number)
 		job := l.ledger.State().Job(id)
-		if job == nil || job.Phase.HasEnded() && !keepsUncommittedFiles(job) {
+		if job == nil || job.Phase.HasEnded() && !keepsUncommittedFilesForRetry(job) {
 			// notifySessionOfJobEnd ignores jobs that the session doesn't list, so add an entry for it to remove.
-			s.knownJobs[id] = &sentJobData{}
+			s.sentJobData[id] = &sentJobData{}
 		} else {
 			l.trackJobInSession(s, id)
 		}
@@ -123,7 +123,7 @@ func (l *leader) detachSession(s *session) {
 		return // the session was refused, or a newer session has replaced it
 	}
 	delete(l.sessions, s.worker)
-	l.hostMachines.removeSession(s)
+	l.machinesByHostName.removeSession(s)
 
 	view, _ := l.ledger.WorkerView(s.worker, l.now)
 	hasLeft := s.isDraining && view.RunningLeases+view.QueuedLeases == 0

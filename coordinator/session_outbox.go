@@ -20,7 +20,7 @@ const targetWorkerMessageBytes = 256 << 10
 // order is sent at once; otherwise orders are batched into one message. Only one goroutine may call Take, but any
 // may call Put.
 type outbox struct {
-	maxItems int
+	maxQueuedOrders int
 
 	mu            sync.Mutex
 	queue         []*workpb.SessionResponse // new orders are merged into the last message
@@ -29,10 +29,10 @@ type outbox struct {
 	wakeUp chan struct{} // holds a token when Take should check the queue again
 }
 
-// newOutbox returns an empty outbox. Put fails if the queue already holds more than maxItems items. The
+// newOutbox returns an empty outbox. Put fails if the queue already holds more than maxQueuedOrders items. The
 // new message doesn't count toward that limit, because a single ledger step can produce a larger message.
 func newOutbox(maxItems int) *outbox {
-	return &outbox{maxItems: maxItems, wakeUp: make(chan struct{}, 1)}
+	return &outbox{maxQueuedOrders: maxItems, wakeUp: make(chan struct{}, 1)}
 }
 
 // Put adds a message. The outbox owns it afterwards.
@@ -43,9 +43,9 @@ func (o *outbox) Put(m *workpb.SessionResponse) error {
 
 	queued := 0
 	for _, waiting := range o.queue {
-		queued += countItems(waiting)
+		queued += countOrders(waiting)
 	}
-	o.hasOverflowed = o.hasOverflowed || queued > o.maxItems
+	o.hasOverflowed = o.hasOverflowed || queued > o.maxQueuedOrders
 	if o.hasOverflowed {
 		return errSlowWorker
 	}
@@ -84,8 +84,8 @@ func (o *outbox) tryTake() (*workpb.SessionResponse, error) {
 		return nil, nil
 	}
 
-	m := takeMessagePrefix(o.queue[0], targetWorkerMessageBytes)
-	if countItems(o.queue[0]) == 0 {
+	m := takeOrdersWithinBudget(o.queue[0], targetWorkerMessageBytes)
+	if countOrders(o.queue[0]) == 0 {
 		o.queue = slices.Delete(o.queue, 0, 1)
 	}
 	return m, nil

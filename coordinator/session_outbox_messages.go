@@ -11,10 +11,10 @@ import (
 
 // A message to a worker consists of items, such as grants and acknowledgements. While a worker is slow, its outbox
 // merges the waiting messages into one, and later splits that into messages of a moderate size. A new field of
-// SessionResponse must be added to countItems, mergeMessages and takeMessagePrefix.
+// SessionResponse must be added to countOrders, mergeMessages and takeOrdersWithinBudget.
 
-// countItems returns the number of items in a message.
-func countItems(m *workpb.SessionResponse) int {
+// countOrders returns the number of items in a message.
+func countOrders(m *workpb.SessionResponse) int {
 	n := len(m.JobContexts) + len(m.Grants) + len(m.Acks) + len(m.Revokes) +
 		len(m.EndedJobs) + len(m.StoppedJobs) + len(m.GrantedPermits) + len(m.EndedStages)
 	n += len(m.JobsToMigrate) + len(m.PartnerJobs)
@@ -71,10 +71,10 @@ const (
 	maxJobIDBytes       = 10 // the longest varint
 )
 
-// takeMessagePrefix removes items from the front of m, and returns them as a new message. budgetBytes is the
+// takeOrdersWithinBudget removes items from the front of m, and returns them as a new message. budgetBytes is the
 // approximate size of that message in bytes. Contexts are taken before their grants, grants before their
 // revocations, and ended jobs last.
-func takeMessagePrefix(m *workpb.SessionResponse, budgetBytes int) (first *workpb.SessionResponse) {
+func takeOrdersWithinBudget(m *workpb.SessionResponse, budgetBytes int) (first *workpb.SessionResponse) {
 	// These fields are small, and always move to the first message.
 	first = &workpb.SessionResponse{
 		Attached:       m.Attached,

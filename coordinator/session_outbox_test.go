@@ -147,7 +147,7 @@ func leaseNumbers(m *workpb.SessionResponse) []uint64 {
 	return ids
 }
 
-func TestOutbox_SendsJobEndBeforeNewContext(t *testing.T) {
+func TestOutbox_SendsJobEndBeforeContextOfRetriedJob(t *testing.T) {
 	b := newOutbox(100)
 	one, two := &workpb.JobContext{Job: 7, Digest: "one"}, &workpb.JobContext{Job: 7, Digest: "two"}
 	putOrders(t, b, &workpb.SessionResponse{JobContexts: []*workpb.JobContext{one}, Grants: numberedLeases(0, 1)})

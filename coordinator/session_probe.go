@@ -29,13 +29,13 @@ const (
 func (l *leader) startPortProbe(s *session) {
 	// Gossip must know the address of the same process that held the session.
 	member := l.gossipMembers[string(s.worker)]
-	if member.GossipAddress == "" || member.Incarnation != s.attachInfo.incarnation {
+	if member.GossipAddress == "" || member.Incarnation != s.attachInfo.workerIncarnation {
 		return
 	}
 
 	info := l.workerInfos.getOrCreate(s.worker)
 	info.stopPortProbe()
-	ctx, cancel := context.WithTimeout(l.termCtx, l.c.config.LeaseDuration)
+	ctx, cancel := context.WithTimeout(l.leaderTermCtx, l.c.config.LeaseDuration)
 	info.cancelPortProbe = cancel
 
 	l.c.goroutines.tryGo(func() {

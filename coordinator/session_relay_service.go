@@ -38,7 +38,7 @@ func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 	if err != nil {
 		return err
 	}
-	stopWatchingTerm := context.AfterFunc(l.termCtx, func() { end(context.Cause(l.termCtx)) })
+	stopWatchingTerm := context.AfterFunc(l.leaderTermCtx, func() { end(context.Cause(l.leaderTermCtx)) })
 	defer stopWatchingTerm()
 
 	first, err := stream.Recv()
@@ -57,14 +57,14 @@ func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 	// executors could use up the memory that their driver needs.
 	if lease.GetKind() == pb.LeaseKind_LEASE_KIND_EXECUTE {
 		payer := fmt.Sprint("stream ", lease.GetRange().GetJob())
-		if err := s.c.transitMemory.Acquire(ctx, payer, relayPairMemoryBytes); err != nil {
+		if err := s.c.dataTransferMemory.Acquire(ctx, payer, relayPairMemoryBytes); err != nil {
 			return toClientError(err)
 		}
-		defer s.c.transitMemory.Release(payer, relayPairMemoryBytes)
+		defer s.c.dataTransferMemory.Release(payer, relayPairMemoryBytes)
 		s.c.goroutines.tryGo(func() { end(l.awaitLeaseEnd(ctx, lease)) })
 	}
 
-	return toClientError(l.relayPairs.Serve(ctx, lease, stream))
+	return toClientError(l.relayServer.Serve(ctx, lease, stream))
 }
 
 // authorizeRelay returns an error unless the given lease belongs to a stream, and the worker currently holds it.

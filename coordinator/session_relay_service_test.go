@@ -17,7 +17,7 @@ func newLeaseProof(worker string, l *workpb.Lease) *workpb.LeaseProof {
 }
 
 func TestRelay_RequiresLiveStreamLease(t *testing.T) {
-	withCoordinator(t, Config{LeaseKeys: staticLeaseKeys("key")}, func(w *testCoordinator) {
+	withCoordinator(t, Config{LeaseSigningKeys: staticLeaseKeys("key")}, func(w *testCoordinator) {
 		f := w.attach("w", 1)
 		f.sendCredit(9)
 		w.submitReadOnce("")
@@ -49,7 +49,7 @@ func TestRelay_RequiresLiveStreamLease(t *testing.T) {
 		defer executor.Close()
 		synctest.Wait()
 		all := w.c.config.MaxMemoryBytes / memoryBudgetCount
-		if w.c.transitMemory.TryAcquire("test", all) {
+		if w.c.dataTransferMemory.TryAcquire("test", all) {
 			w.Error("the connection is not charged")
 		}
 		f.completeLease(executes, "")
@@ -57,7 +57,7 @@ func TestRelay_RequiresLiveStreamLease(t *testing.T) {
 		if w.wantError("a connection that outlives its lease", err, api.NotFound); string(got) != "a bundle" {
 			w.Errorf("got %q", got)
 		}
-		if !w.c.transitMemory.TryAcquire("test", all) {
+		if !w.c.dataTransferMemory.TryAcquire("test", all) {
 			w.Error("the connection is still charged")
 		}
 	})

@@ -17,10 +17,10 @@ func (c *Coordinator) RemoteHostService(check func(context.Context, *workpb.Sess
 	return &remoteHostService{WorkerServiceServer: c.WorkerService(), checkRequest: check}
 }
 
-// AuthorizeHost authorizes a host's call to StoreService, by the same rules as a worker's call in a secured cluster.
-func (c *Coordinator) AuthorizeHost(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
-	if isPartnerClaim(lease) {
-		return c.authorizePartner(ctx, op, object, lease)
+// AuthorizeHostStoreAccess authorizes a host's call to StoreService, by the same rules as a worker's call in a secured cluster.
+func (c *Coordinator) AuthorizeHostStoreAccess(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
+	if isFromShufflePartner(lease) {
+		return c.authorizeShufflePartner(ctx, op, object, lease)
 	}
 	if !c.signerForCaller(ctx, lease.GetWorker()).hasValidSignature(lease) {
 		return rpc.Errorf(api.Forbidden, "a host needs a lease with a valid signature to %s %s", op, object)
@@ -29,7 +29,7 @@ func (c *Coordinator) AuthorizeHost(ctx context.Context, op remote.Op, object st
 	if err != nil {
 		return err
 	}
-	return l.authorizeByLease(ctx, lease, op, object)
+	return l.authorizeStoreAccessByLease(ctx, lease, op, object)
 }
 
 // remoteHostService serves sessions like workerService, but filters each host's requests through a remoteHostStream.

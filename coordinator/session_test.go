@@ -194,7 +194,7 @@ func TestShutdown_EndsSessionsAndCalls(t *testing.T) {
 	})
 }
 
-// A message may not be larger than 1 MiB. The only exception is a submission, which TestOverflow_LargeSpecGoesToStore
+// A message may not be larger than 1 MiB. The only exception is a submission, which TestOversizedMessage_SpecGoesToStore
 // covers.
 func TestGRPCServer_RefusesOversizedMessage(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
@@ -306,7 +306,7 @@ func TestChunkedRequest_RenewsLeasesWhileArriving(t *testing.T) {
 	})
 }
 
-func TestStoreProbe_CreatedLateReachesAttachedWorkers(t *testing.T) {
+func TestStoreProbeObject_IsAnnouncedToWorkersOnceWritten(t *testing.T) {
 	failing := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{Fail: 1})
 	withCoordinator(t, Config{Store: failing, StoreURL: "s3://store"}, func(w *testCoordinator) {
 		early := w.attach("early", 1)

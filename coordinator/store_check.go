@@ -219,7 +219,7 @@ func neededUploadObjects(ctx context.Context, s store.Store, job *state.Job) (ob
 	if !job.NeedsUploads() {
 		return nil, nil
 	}
-	definition := &workpb.JobContext{Uploads: wire.DecodeUploads(job.EncodedUploads), Overflow: job.SpecOverflow()}
+	definition := &workpb.JobContext{Uploads: wire.DecodeUploads(job.EncodedUploads), Overflow: job.LargeSpecFieldsObject()}
 	listed, err := overflow.NewReader(s).Context(ctx, definition)
 	for _, i := range usedUploadIndexes(listed.GetUploads()) {
 		objects = append(objects, &workpb.Output{

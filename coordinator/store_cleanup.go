@@ -20,13 +20,13 @@ import (
 //	  of a stream                 a worker, or spill      when the next checkpoint is durable
 //	jobs/N/stage-1000/…           a worker, or spill      when they are dropped, or the job is forgotten
 //	jobs/N/upload/…               UploadFile              when the job ends and keeps nothing, or is forgotten
-//	jobs/N/overflow-…             writeOverflow           when the job is forgotten
-//	jobs/N/stage-S/overflow-…     writeOverflow           with the stage's folder, or when the job is forgotten
+//	jobs/N/overflow-…             storeOversizedMessage           when the job is forgotten
+//	jobs/N/stage-S/overflow-…     storeOversizedMessage           with the stage's folder, or when the job is forgotten
 //	jobs/N/files/…                a planning worker       when the job is forgotten
 //	jobs/N/log/…                  a worker                when the job is forgotten
 //	bookmarks/ID/…                a worker, ConfirmResult by a later commit, or RemoveBookmark
 //	log/…                         the leader's log        by log's sweep, two snapshots later
-//	probe/…                       createStoreProbe        by createStoreProbe, at the next start
+//	probe/…                       createStoreProbeObject        by createStoreProbeObject, at the next start
 //
 // Stage 1000 holds a job's dead letters. A spill moves small outputs from the ledger to the store. A job that can be
 // retried keeps its outputs until it is forgotten, which means removed from the ledger.
@@ -42,8 +42,8 @@ import (
 // next leader's sweep.
 const maxQueuedDeletions = 100_000
 
-// deletion names objects to delete.
-type deletion struct {
+// objectDeletion names objects to delete.
+type objectDeletion struct {
 	// job is the job that owns the objects, or 0. A retry of that job must wait for the deletion.
 	job     model.JobID
 	prefix  string // if not empty, all objects with this prefix are deleted
@@ -57,27 +57,27 @@ type jobCleanup struct {
 }
 
 // handleCleanupOrder carries out an order to delete.
-func (h *housekeeper) handleCleanupOrder(order ledger.Order) {
+func (h *storeHousekeeper) handleCleanupOrder(order ledger.Order) {
 	switch e := order.(type) {
 	case ledger.DropObjects:
-		h.enqueueDeletion(deletion{objects: e.Objects})
+		h.enqueueDeletion(objectDeletion{objects: e.Objects})
 	case ledger.DropStageOutputs:
-		h.enqueueDeletion(deletion{job: e.Job, prefix: output.StagePrefix(uint64(e.Job), e.Stage)})
+		h.enqueueDeletion(objectDeletion{job: e.Job, prefix: output.StagePrefix(uint64(e.Job), e.Stage)})
 	case ledger.AnnounceJobEnded:
 		// Delete the job's outputs and uploads, but keep the logs of its programs.
 		if e.DropOutputs {
-			h.enqueueDeletion(deletion{job: e.Job, prefix: output.BatchPrefix(uint64(e.Job))})
-			h.enqueueDeletion(deletion{job: e.Job, prefix: output.UploadPrefix(uint64(e.Job))})
+			h.enqueueDeletion(objectDeletion{job: e.Job, prefix: output.BatchPrefix(uint64(e.Job))})
+			h.enqueueDeletion(objectDeletion{job: e.Job, prefix: output.UploadPrefix(uint64(e.Job))})
 		}
 	case ledger.AnnounceJobForgotten:
-		h.enqueueDeletion(deletion{job: e.Job, prefix: output.JobPrefix(uint64(e.Job))})
+		h.enqueueDeletion(objectDeletion{job: e.Job, prefix: output.JobPrefix(uint64(e.Job))})
 	default:
 		panic(fmt.Sprintf("coordinator: unknown order %T", order))
 	}
 }
 
 // enqueueDeletion deletes objects in the background. It runs in the event loop.
-func (h *housekeeper) enqueueDeletion(d deletion) {
+func (h *storeHousekeeper) enqueueDeletion(d objectDeletion) {
 	h.mu.Lock()
 	full := len(h.deletionQueue.pendingOps)+h.deletionQueue.opsInBackoff >= maxQueuedDeletions
 	h.mu.Unlock()
@@ -102,7 +102,7 @@ func (h *housekeeper) enqueueDeletion(d deletion) {
 }
 
 // deleteObjects deletes as many of the objects as it can, and returns the first error.
-func (d deletion) deleteObjects(ctx context.Context, s store.Store) (firstErr error) {
+func (d objectDeletion) deleteObjects(ctx context.Context, s store.Store) (firstErr error) {
 	for _, object := range d.objects {
 		err := s.Delete(ctx, object)
 		firstErr = cmp.Or(firstErr, err)
@@ -115,7 +115,7 @@ func (d deletion) deleteObjects(ctx context.Context, s store.Store) (firstErr er
 }
 
 // addPendingDeletions adjusts the count of a job's unfinished deletions, and wakes its waiters when none remain.
-func (h *housekeeper) addPendingDeletions(id model.JobID, delta int) {
+func (h *storeHousekeeper) addPendingDeletions(id model.JobID, delta int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	cleanup := h.cleanupsByJob[id]
@@ -132,7 +132,7 @@ func (h *housekeeper) addPendingDeletions(id model.JobID, delta int) {
 }
 
 // deletionsDone returns a channel that closes when a job's deletions are done, or nil if it has none.
-func (h *housekeeper) deletionsDone(id model.JobID) <-chan struct{} {
+func (h *storeHousekeeper) deletionsDone(id model.JobID) <-chan struct{} {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if cleanup := h.cleanupsByJob[id]; cleanup != nil {
@@ -143,10 +143,10 @@ func (h *housekeeper) deletionsDone(id model.JobID) <-chan struct{} {
 
 // sweepMissedDeletions repeats the deletions that an earlier leader may have missed. It calls repeatJobDeletions for
 // every job that has objects in the store.
-func (h *housekeeper) sweepMissedDeletions() {
+func (h *storeHousekeeper) sweepMissedDeletions() {
 	h.enqueueOp(&h.deletionQueue, storeOp{run: func(ctx context.Context) error {
 		for after := output.Root; ; {
-			id, err := h.nextJobInStore(ctx, after)
+			id, err := h.nextJobIDWithObjects(ctx, after)
 			if err != nil || id == 0 {
 				return err
 			}
@@ -158,9 +158,9 @@ func (h *housekeeper) sweepMissedDeletions() {
 	}})
 }
 
-// nextJobInStore finds the first object that sorts after the given name, and returns the number of the job that owns
+// nextJobIDWithObjects finds the first object that sorts after the given name, and returns the number of the job that owns
 // it. It returns 0 if there is no such object.
-func (h *housekeeper) nextJobInStore(ctx context.Context, name string) (uint64, error) {
+func (h *storeHousekeeper) nextJobIDWithObjects(ctx context.Context, name string) (uint64, error) {
 	for object, err := range h.store.List(ctx, output.Root, name) {
 		if err != nil {
 			return 0, err
@@ -173,7 +173,7 @@ func (h *housekeeper) nextJobInStore(ctx context.Context, name string) (uint64, 
 }
 
 // repeatJobDeletions repeats the deletions for a job that has ended or is forgotten. It runs in the event loop.
-func (h *housekeeper) repeatJobDeletions(id model.JobID) {
+func (h *storeHousekeeper) repeatJobDeletions(id model.JobID) {
 	s := h.l.ledger.State()
 	j := s.Job(id)
 	if j == nil {

@@ -35,7 +35,7 @@ func TestDeletion_ContinuesAfterFailedObject(t *testing.T) {
 	if err := s.Create(t.Context(), "other", strings.NewReader("")); err != nil {
 		t.Fatal(err)
 	}
-	err := deletion{objects: []string{"locked", "other"}}.deleteObjects(t.Context(), s)
+	err := objectDeletion{objects: []string{"locked", "other"}}.deleteObjects(t.Context(), s)
 	if _, read := store.ReadAll(t.Context(), s, "other", 0, -1); err == nil || !errors.Is(read, store.ErrMissing) {
 		t.Errorf("the deletion returned %v, and reading the other object %v; want an error, and that object gone", err, read)
 	}
@@ -62,7 +62,7 @@ func TestDeletion_FailuresBlockNoOthersAndAreAbandoned(t *testing.T) {
 		time.Sleep(abandonStoreOpAfter + maxStoreBackoff)
 		refusals := s.refusals.Load()
 		time.Sleep(time.Hour)
-		if more := s.refusals.Load() - refusals; more > 0 || w.c.routing.Load().leader.housekeeper.deletionsDone(model.JobID(1)) != nil {
+		if more := s.refusals.Load() - refusals; more > 0 || w.c.callRouting.Load().leader.housekeeper.deletionsDone(model.JobID(1)) != nil {
 			t.Errorf("the deletions continue: %d more attempts", more)
 		}
 	})

@@ -30,16 +30,16 @@ const (
 	abandonStoreOpAfter = 10 * time.Minute
 )
 
-// housekeeper runs the leader's background operations on the store. A failed operation is put at the end of its
+// storeHousekeeper runs the leader's background operations on the store. A failed operation is put at the end of its
 // queue after a pause, so that it doesn't hold up other operations.
-type housekeeper struct {
-	l            *leader
-	store        store.Store
-	spillCount   int // the number of spill operations so far; used only by the event loop
-	warningLimit connlimit.LogLimit
+type storeHousekeeper struct {
+	l                *leader
+	store            store.Store
+	outputSpillCount int // the number of spill operations so far; used only by the event loop
+	warningLimit     connlimit.LogLimit
 
-	mu         sync.Mutex
-	spillQueue storeOpQueue
+	mu               sync.Mutex
+	outputSpillQueue storeOpQueue
 	// Deletions have their own queue. Otherwise, on a full store, failing spill operations would block the deletions
 	// that free space.
 	deletionQueue storeOpQueue
@@ -64,12 +64,12 @@ type storeOp struct {
 	backoff       time.Duration // the backoff before the last retry
 }
 
-func newHousekeeper(l *leader) *housekeeper {
-	return &housekeeper{l: l, store: l.c.config.Store, cleanupsByJob: map[model.JobID]*jobCleanup{}}
+func newStoreHousekeeper(l *leader) *storeHousekeeper {
+	return &storeHousekeeper{l: l, store: l.c.config.Store, cleanupsByJob: map[model.JobID]*jobCleanup{}}
 }
 
 // enqueueOp appends an operation to a queue, and starts another goroutine for the queue unless it has enough.
-func (h *housekeeper) enqueueOp(queue *storeOpQueue, op storeOp) {
+func (h *storeHousekeeper) enqueueOp(queue *storeOpQueue, op storeOp) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	queue.pendingOps = append(queue.pendingOps, op)
@@ -83,10 +83,10 @@ func (h *housekeeper) enqueueOp(queue *storeOpQueue, op storeOp) {
 }
 
 // drainQueue runs the operations of a queue until it is empty.
-func (h *housekeeper) drainQueue(queue *storeOpQueue) {
+func (h *storeHousekeeper) drainQueue(queue *storeOpQueue) {
 	for {
 		h.mu.Lock()
-		if len(queue.pendingOps) == 0 || h.l.termCtx.Err() != nil {
+		if len(queue.pendingOps) == 0 || h.l.leaderTermCtx.Err() != nil {
 			queue.goroutineCount--
 			h.mu.Unlock()
 			return
@@ -96,14 +96,14 @@ func (h *housekeeper) drainQueue(queue *storeOpQueue) {
 		queue.pendingOps = queue.pendingOps[1:]
 		h.mu.Unlock()
 
-		if err := op.run(h.l.termCtx); err != nil && h.l.termCtx.Err() == nil {
+		if err := op.run(h.l.leaderTermCtx); err != nil && h.l.leaderTermCtx.Err() == nil {
 			h.retryOrAbandon(queue, op, err)
 		}
 	}
 }
 
 // retryOrAbandon queues a failed operation again after a pause, or abandons it.
-func (h *housekeeper) retryOrAbandon(queue *storeOpQueue, op storeOp, err error) {
+func (h *storeHousekeeper) retryOrAbandon(queue *storeOpQueue, op storeOp, err error) {
 	if op.firstFailedAt.IsZero() {
 		op.firstFailedAt = time.Now()
 	}
@@ -124,17 +124,17 @@ func (h *housekeeper) retryOrAbandon(queue *storeOpQueue, op storeOp, err error)
 	})
 }
 
-func (h *housekeeper) addOpsInBackoff(queue *storeOpQueue, n int) {
+func (h *storeHousekeeper) addOpsInBackoff(queue *storeOpQueue, n int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	queue.opsInBackoff += n
 }
 
-// spillOutputs moves small outputs from the ledger into an object with a unique name.
-func (h *housekeeper) spillOutputs(e ledger.SpillOutputs) {
-	h.spillCount++
-	object := fmt.Sprintf("%s-pack-%d-%d-%d", output.Name(e.Range.Proto(), h.l.termFence.Proto()), e.Range.From, e.Range.To, h.spillCount)
-	h.enqueueOp(&h.spillQueue, storeOp{run: func(ctx context.Context) error {
+// spillInlineOutputsToStore moves small outputs from the ledger into an object with a unique name.
+func (h *storeHousekeeper) spillInlineOutputsToStore(e ledger.SpillOutputs) {
+	h.outputSpillCount++
+	object := fmt.Sprintf("%s-pack-%d-%d-%d", output.Name(e.Range.Proto(), h.l.leaderTermFence.Proto()), e.Range.From, e.Range.To, h.outputSpillCount)
+	h.enqueueOp(&h.outputSpillQueue, storeOp{run: func(ctx context.Context) error {
 		err := h.store.Create(ctx, object, bytes.NewReader(e.Data))
 		if err != nil && !errors.Is(err, store.ErrExists) {
 			return err

@@ -8,7 +8,7 @@ import (
 )
 
 // awaitLogWrite implements remote.AwaitLog. It waits until the leader has written a log entry, and reports whether the
-// log was stalled meanwhile. Unlike callLoop, it keeps waiting during a stall. Because it forces a write, even an idle
+// log was stalled meanwhile. Unlike runOnEventLoop, it keeps waiting during a stall. Because it forces a write, even an idle
 // leader notices the outage, and reports it to the job's clients.
 func (c *Coordinator) awaitLogWrite(ctx context.Context) (stalled bool, err error) {
 	l, err := c.requireLeader(ctx)
@@ -16,7 +16,7 @@ func (c *Coordinator) awaitLogWrite(ctx context.Context) (stalled bool, err erro
 		return false, err
 	}
 	period := l.healthyPeriod.Load()
-	ctx, stop := withCancelOn(ctx, l.termCtx)
+	ctx, stop := withCancelWhenDone(ctx, l.leaderTermCtx)
 	defer stop()
 
 	durable := make(chan struct{})

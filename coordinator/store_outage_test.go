@@ -64,7 +64,7 @@ func withOutageStore(t *testing.T, prefix string, test func(*testCoordinator, *o
 	})
 }
 
-func TestStoreOutage_TransfersWaitForTheLog(t *testing.T) {
+func TestStoreOutage_ObjectTransfersWaitForRecovery(t *testing.T) {
 	withOutageStore(t, "", func(w *testCoordinator, s *outageStore, _ *api.Client) {
 		objects, want := remote.New(w.TempDir(), remote.LinkOver(w.conn, firstAddress)), strings.Repeat("abc", 500_000)
 		s.remainingOutages.Store(4)
@@ -81,7 +81,7 @@ func TestStoreOutage_TransfersWaitForTheLog(t *testing.T) {
 	})
 }
 
-func TestStoreOutage_TransfersEndWhileTheLogWorks(t *testing.T) {
+func TestStoreOutage_TransfersFailIfOnlyJobObjectsAreUnavailable(t *testing.T) {
 	files := writeUploadFiles(t, "text")
 	withOutageStore(t, "jobs/", func(w *testCoordinator, s *outageStore, client *api.Client) {
 		s.failFor(time.Hour)
@@ -109,7 +109,7 @@ func TestStoreOutage_WaitingClientSubmitsOnce(t *testing.T) {
 	}, api.OnWait(func(error) { reports.Add(1) }))
 }
 
-func TestStoreOutage_OtherCallsTimeOut(t *testing.T) {
+func TestStoreOutage_CallsTimeOutByDefault(t *testing.T) {
 	withOutageStore(t, "", func(w *testCoordinator, s *outageStore, client *api.Client) {
 		id := w.submitReadOnce("first").GetId()
 		check := func(call string, err error, wantsWarning bool) {
@@ -135,7 +135,7 @@ func TestStoreOutage_OtherCallsTimeOut(t *testing.T) {
 	})
 }
 
-func TestStoreOutage_WaitingCallGivesUpWhileLogWorks(t *testing.T) {
+func TestStoreOutage_SubmitFailsIfOnlyJobObjectsAreUnavailable(t *testing.T) {
 	withOutageStore(t, "jobs/", func(w *testCoordinator, s *outageStore, client *api.Client) {
 		s.failFor(10 * time.Minute)
 		large := newSpec(func(s *pb.JobSpec) {

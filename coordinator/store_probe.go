@@ -26,13 +26,13 @@ const (
 	storeProbeRetryTimeout = time.Minute
 )
 
-// createStoreProbe creates the store probe. A failed write is retried in the background, and workers reach the store
+// createStoreProbeObject creates the store probe. A failed write is retried in the background, and workers reach the store
 // through the coordinator until it succeeds.
-func (c *Coordinator) createStoreProbe(ctx context.Context) {
+func (c *Coordinator) createStoreProbeObject(ctx context.Context) {
 	if c.config.StoreURL == "" {
 		return
 	}
-	err := c.writeStoreProbe(ctx, firstStoreProbeTimeout)
+	err := c.writeStoreProbeObject(ctx, firstStoreProbeTimeout)
 	if err == nil || ctx.Err() != nil {
 		return
 	}
@@ -40,7 +40,7 @@ func (c *Coordinator) createStoreProbe(ctx context.Context) {
 	c.config.Logger.Warn("workers reach the store only through this coordinator, until it accepts a write", "error", err)
 	c.goroutines.tryGo(func() {
 		for pause := minStoreBackoff; ; pause = min(2*pause, maxStoreBackoff) {
-			if err := c.writeStoreProbe(ctx, storeProbeRetryTimeout); err == nil {
+			if err := c.writeStoreProbeObject(ctx, storeProbeRetryTimeout); err == nil {
 				c.config.Logger.Info("the store has accepted a write, so workers may use it directly")
 				return
 			}
@@ -53,8 +53,8 @@ func (c *Coordinator) createStoreProbe(ctx context.Context) {
 	})
 }
 
-// writeStoreProbe makes one attempt to replace this coordinator's earlier probes with a new one.
-func (c *Coordinator) writeStoreProbe(ctx context.Context, timeout time.Duration) error {
+// writeStoreProbeObject makes one attempt to replace this coordinator's earlier probes with a new one.
+func (c *Coordinator) writeStoreProbeObject(ctx context.Context, timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	ownPrefix := fmt.Sprintf("%s%x/", storeProbePrefix, sha256.Sum256([]byte(c.config.Address)))
@@ -65,13 +65,13 @@ func (c *Coordinator) writeStoreProbe(ctx context.Context, timeout time.Duration
 	if err := errors.Join(deleteErr, createErr); err != nil {
 		return err
 	}
-	c.storeProbeName.Store(name)
+	c.storeProbeObjectName.Store(name)
 	return nil
 }
 
-// currentStoreProbe returns the name of the object that createStoreProbe has written, or "" if the object doesn't exist
+// currentStoreProbeObject returns the name of the object that createStoreProbeObject has written, or "" if the object doesn't exist
 // yet.
-func (c *Coordinator) currentStoreProbe() string {
-	name, _ := c.storeProbeName.Load().(string)
+func (c *Coordinator) currentStoreProbeObject() string {
+	name, _ := c.storeProbeObjectName.Load().(string)
 	return name
 }

@@ -77,7 +77,7 @@ func TestFullStore_RefusesOnlyNewSubmissions(t *testing.T) {
 
 // Every call writes a log entry, which takes a block of the disk. Even many calls must not use up the space that
 // is reserved for the log.
-func TestFullStore_CallsDoNotExhaustLogReserve(t *testing.T) {
+func TestFullStore_CallsDoNotUseUpSpaceReservedForLog(t *testing.T) {
 	withCoordinator(t, durableConfig(smallDiskStore{store.NewMemory()}, firstAddress), func(w *testCoordinator) {
 		must.OK(w, w.store.Create(w.ctx, "other", bytes.NewReader(make([]byte, diskBytes-diskReserve))))
 		for range 2 * diskReserve / diskBlock {

@@ -75,7 +75,7 @@ func Run(ctx context.Context, config Config, functions ...Function) error {
 		return fmt.Errorf("the worker's functions: %w", err)
 	}
 
-	reservation, err := server.Reserve(ctx, server.Config{
+	reservation, err := server.ReserveResources(ctx, server.Config{
 		Token:         config.Token,
 		Join:          config.Join,
 		DataRoots:     config.DataRoots,

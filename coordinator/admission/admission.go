@@ -46,11 +46,11 @@ const OutOfMemoryMessage = "the coordinator has no memory left for this (--max-m
 
 // Gate decides whether to accept each gRPC call, based on the caller's role and memory use.
 type Gate struct {
-	logger             *slog.Logger
-	openCallBudget     *Budget // bytes of open calls
-	readPermitBudget   *Budget // permits to read one request each
-	largeMessageBudget *Budget // bytes of large submissions and responses
-	largeChunkBudget   *Budget // bytes of the large chunks that workers upload
+	logger                 *slog.Logger
+	openCallMemory         *Budget // bytes of open calls
+	requestReadPermits     *Budget // permits to read one request each
+	largeMessageMemory     *Budget // bytes of large submissions and responses
+	largeUploadChunkMemory *Budget // bytes of the large chunks that workers upload
 }
 
 // New returns a gate. Open calls and large messages each get a budget of the given number of bytes. Requests that
@@ -58,14 +58,14 @@ type Gate struct {
 // few permits to read requests, and some memory for large messages, so that a few callers can't lock out the others.
 func New(logger *slog.Logger, maxMemoryBytes int64) *Gate {
 	g := &Gate{
-		logger:             logger,
-		openCallBudget:     NewBudget(maxMemoryBytes, "too many calls are open"),
-		readPermitBudget:   NewBudget(max(maxMemoryBytes/2/readPermitBytes, guaranteedReadPermits), "too many requests are being read"),
-		largeMessageBudget: NewBudget(maxMemoryBytes, OutOfMemoryMessage),
-		largeChunkBudget:   NewBudget(maxMemoryBytes/2, OutOfMemoryMessage),
+		logger:                 logger,
+		openCallMemory:         NewBudget(maxMemoryBytes, "too many calls are open"),
+		requestReadPermits:     NewBudget(max(maxMemoryBytes/2/readPermitBytes, guaranteedReadPermits), "too many requests are being read"),
+		largeMessageMemory:     NewBudget(maxMemoryBytes, OutOfMemoryMessage),
+		largeUploadChunkMemory: NewBudget(maxMemoryBytes/2, OutOfMemoryMessage),
 	}
-	g.readPermitBudget.guaranteedPerCaller = guaranteedReadPermits
-	g.largeMessageBudget.guaranteedPerCaller = guaranteedMessageBytes
+	g.requestReadPermits.guaranteedPerCaller = guaranteedReadPermits
+	g.largeMessageMemory.guaranteedPerCaller = guaranteedMessageBytes
 	return g
 }
 
@@ -76,12 +76,12 @@ func (g *Gate) ServerOptions() []grpc.ServerOption {
 		grpc.ForceServerCodecV2(rawproto.Codec()),
 		grpc.MaxRecvMsgSize(readPermitBytes),
 		grpc.StatsHandler(statsHandler{}),
-		grpc.InTapHandle(g.tapCall),
+		grpc.InTapHandle(g.admitCallAtHeaders),
 	}
 }
 
-// tapCall runs when a call's headers arrive. It audits a rejected call itself, because no handler will run.
-func (g *Gate) tapCall(ctx context.Context, call *tap.Info) (context.Context, error) {
+// admitCallAtHeaders runs when a call's headers arrive. It audits a rejected call itself, because no handler will run.
+func (g *Gate) admitCallAtHeaders(ctx context.Context, call *tap.Info) (context.Context, error) {
 	ctx, err := g.admitCall(ctx, call.FullMethodName)
 	if err != nil && isMutatingMethod[call.FullMethodName] {
 		g.writeAuditLog(ctx, call.FullMethodName, nil, nil, err)
@@ -101,15 +101,15 @@ func (g *Gate) admitCall(ctx context.Context, method string) (context.Context, e
 	}
 
 	c := &admittedCall{caller: CallerName(ctx)}
-	if !isClusterInternal(method) {
-		if !g.openCallBudget.TryAcquire(c.caller, openCallBytes) {
-			return ctx, g.openCallBudget.ExhaustedError()
+	if !isClusterInternalMethod(method) {
+		if !g.openCallMemory.TryAcquire(c.caller, openCallBytes) {
+			return ctx, g.openCallMemory.ExhaustedError()
 		}
 		// The charge is released in two parts, because a WatchJob call returns the larger part early.
-		c.releaseWindowMemory = sync.OnceFunc(func() { g.openCallBudget.Release(c.caller, openCallBytes-watchCallBytes) })
+		c.releaseReceiveWindow = sync.OnceFunc(func() { g.openCallMemory.Release(c.caller, openCallBytes-watchCallBytes) })
 		context.AfterFunc(ctx, func() {
-			c.releaseWindowMemory()
-			g.openCallBudget.Release(c.caller, watchCallBytes)
+			c.releaseReceiveWindow()
+			g.openCallMemory.Release(c.caller, watchCallBytes)
 		})
 	}
 	return context.WithValue(ctx, admittedCallKey{}, c), nil
@@ -119,15 +119,15 @@ func (g *Gate) admitCall(ctx context.Context, method string) (context.Context, e
 type admittedCall struct {
 	caller       string
 	isCompressed bool // the client has asked for compression
-	// releaseWindowMemory lowers the call's memory charge from openCallBytes to watchCallBytes. It is nil for methods
+	// releaseReceiveWindow lowers the call's memory charge from openCallBytes to watchCallBytes. It is nil for methods
 	// that only workers and coordinators may call.
-	releaseWindowMemory func()
+	releaseReceiveWindow func()
 }
 
 type admittedCallKey struct{}
 
-// isClusterInternal reports whether only workers and coordinators may call a method.
-func isClusterInternal(method string) bool {
+// isClusterInternalMethod reports whether only workers and coordinators may call a method.
+func isClusterInternalMethod(method string) bool {
 	for _, role := range allowedRolesByMethod[method] {
 		if role != identity.Worker && role != identity.Coordinator {
 			return false

@@ -27,11 +27,11 @@ type Budget struct {
 	mu           sync.Mutex
 	totalUsed    int64 // the total amount that all callers have taken
 	usedByCaller map[string]int64
-	waiters      []*waiter // oldest first
+	waiters      []*budgetWaiter // oldest first
 }
 
-// waiter is a blocked call to Acquire.
-type waiter struct {
+// budgetWaiter is a blocked call to Acquire.
+type budgetWaiter struct {
 	caller  string
 	amount  int64
 	granted chan struct{} // closed when the amount is granted
@@ -96,9 +96,9 @@ func (b *Budget) Release(caller string, amount int64) {
 	b.waiters = stillWaiting
 }
 
-// tryGrow increases an amount that a caller has already taken, and reports whether the larger amount was available.
+// tryGrowReservation increases an amount that a caller has already taken, and reports whether the larger amount was available.
 // It doesn't wait.
-func (b *Budget) tryGrow(caller string, oldAmount, newAmount int64) bool {
+func (b *Budget) tryGrowReservation(caller string, oldAmount, newAmount int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
@@ -135,7 +135,7 @@ func (b *Budget) tryAcquireLocked(caller string, amount int64) bool {
 
 // acquireOrEnqueue takes an amount of the budget if it is available. Otherwise it queues and returns a waiter, or fails
 // if the caller has too many waiters.
-func (b *Budget) acquireOrEnqueue(caller string, amount int64) (w *waiter, acquired bool, err error) {
+func (b *Budget) acquireOrEnqueue(caller string, amount int64) (w *budgetWaiter, acquired bool, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.tryAcquireLocked(caller, amount) {
@@ -152,13 +152,13 @@ func (b *Budget) acquireOrEnqueue(caller string, amount int64) (w *waiter, acqui
 		return nil, false, b.ExhaustedError()
 	}
 
-	w = &waiter{caller: caller, amount: amount, granted: make(chan struct{})}
+	w = &budgetWaiter{caller: caller, amount: amount, granted: make(chan struct{})}
 	b.waiters = append(b.waiters, w)
 	return w, false, nil
 }
 
 // removeWaiter removes a waiter from the queue. It returns false if the waiter already has its amount.
-func (b *Budget) removeWaiter(w *waiter) bool {
+func (b *Budget) removeWaiter(w *budgetWaiter) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for i, other := range b.waiters {

@@ -12,7 +12,7 @@ import (
 )
 
 // Greedy callers never exceed the budget, and they leave a share for a new caller.
-func TestBudget_LeavesShareForNewCaller(t *testing.T) {
+func TestBudget_OneCallerCannotTakeAllCapacity(t *testing.T) {
 	for seed := range uint64(200) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		b, held := NewBudget(1000, ""), map[string]int64{}

@@ -26,7 +26,7 @@ func DecodeClientOptions(r *pb.SubmitJobRequest) (*workpb.ClientOptions, error) 
 		return nil, rpc.Errorf(api.Invalid, "client_options is reserved for Millrace's own clients; leave it unset")
 	}
 
-	listBytes, err := rawproto.EstimateDecodedListBytes(packed.GetValue(), options.ProtoReflect().Descriptor())
+	listBytes, err := rawproto.EstimateRepeatedFieldMemory(packed.GetValue(), options.ProtoReflect().Descriptor())
 	if err != nil {
 		return nil, rpc.Errorf(api.Invalid, "client_options can't be decoded: %v", err)
 	}

@@ -44,7 +44,7 @@ func TestClientOptions_RejectsMalformedOrOversizedValues(t *testing.T) {
 	}
 }
 
-func TestClientOptions_LimitsRealPathExpansion(t *testing.T) {
+func TestClientOptions_RejectsOversizedResolvedPaths(t *testing.T) {
 	r := &pb.SubmitJobRequest{Spec: &pb.JobSpec{Source: &pb.Source{Files: slices.Repeat([]string{"/a/b"}, 2000)}}}
 	jobspec.WithClientOptions(&workpb.ClientOptions{RealPaths: map[string]string{"/a/b": strings.Repeat("/x", 2000)}})(r)
 	_, err := DecodeClientOptions(r)

@@ -27,20 +27,20 @@ const (
 	maxLargeChunkTransferTime = 20 * time.Second
 )
 
-// offerLargeChunks wraps the handler of CreateObject, and decides whether a worker may send large chunks; see
+// offerLargeUploadChunks wraps the handler of CreateObject, and decides whether a worker may send large chunks; see
 // remote.LargeChunksHeader. Unlike a client's call, an upload never waits for memory, because it stays open for as long
 // as its batch runs. Uploads that are idle or frozen can therefore only limit other uploads to small chunks.
-func (g *Gate) offerLargeChunks(handle grpc.StreamHandler) grpc.StreamHandler {
+func (g *Gate) offerLargeUploadChunks(handle grpc.StreamHandler) grpc.StreamHandler {
 	return func(server any, stream grpc.ServerStream) error {
 		upload := &objectUploadStream{
 			ServerStream:     stream,
-			largeChunkBudget: g.largeChunkBudget,
+			largeChunkMemory: g.largeUploadChunkMemory,
 			caller:           CallerName(stream.Context()),
 			startedAt:        time.Now(),
 		}
 		err := handle(server, upload)
-		if upload.hasReservation {
-			g.largeChunkBudget.Release(upload.caller, largeChunkReservationBytes)
+		if upload.hasReservedChunkMemory {
+			g.largeUploadChunkMemory.Release(upload.caller, largeChunkReservationBytes)
 		}
 		return err
 	}
@@ -49,11 +49,11 @@ func (g *Gate) offerLargeChunks(handle grpc.StreamHandler) grpc.StreamHandler {
 // objectUploadStream is the stream of a CreateObject call.
 type objectUploadStream struct {
 	grpc.ServerStream
-	largeChunkBudget *Budget
-	caller           string
-	startedAt        time.Time
-	receivedBytes    int64
-	hasReservation   bool
+	largeChunkMemory       *Budget
+	caller                 string
+	startedAt              time.Time
+	receivedBytes          int64
+	hasReservedChunkMemory bool
 }
 
 // RecvMsg reads a chunk, and allows large chunks as soon as they are useful and their memory is available.
@@ -61,7 +61,7 @@ func (u *objectUploadStream) RecvMsg(m any) error {
 	if err := u.ServerStream.RecvMsg(m); err != nil {
 		return err
 	}
-	if u.hasReservation {
+	if u.hasReservedChunkMemory {
 		return nil
 	}
 
@@ -77,8 +77,8 @@ func (u *objectUploadStream) RecvMsg(m any) error {
 		return nil
 	}
 
-	u.hasReservation = u.largeChunkBudget.TryAcquire(u.caller, largeChunkReservationBytes)
-	if !u.hasReservation {
+	u.hasReservedChunkMemory = u.largeChunkMemory.TryAcquire(u.caller, largeChunkReservationBytes)
+	if !u.hasReservedChunkMemory {
 		return nil
 	}
 	return u.SendHeader(metadata.Pairs(remote.LargeChunksHeader, "true"))

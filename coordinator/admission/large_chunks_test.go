@@ -35,7 +35,7 @@ func startUpload(t *testing.T, conn *grpc.ClientConn, delay time.Duration, size 
 
 func wantReservations(t *testing.T, g *guardedServer, want int64) {
 	t.Helper()
-	if got := usageWhenIdle(g.gate.largeChunkBudget) / largeChunkReservationBytes; got != want {
+	if got := usageWhenIdle(g.gate.largeUploadChunkMemory) / largeChunkReservationBytes; got != want {
 		t.Errorf("%d uploads may send large chunks, want %d", got, want)
 	}
 }
@@ -50,7 +50,7 @@ func TestLargeChunks_FrozenUploadsDoNotBlockOthers(t *testing.T) {
 			}
 			wantReservations(t, g, reservations)
 		}
-		if usageWhenIdle(g.gate.openCallBudget)+usageWhenIdle(g.gate.readPermitBudget)+usageWhenIdle(g.gate.largeMessageBudget) > 0 {
+		if usageWhenIdle(g.gate.openCallMemory)+usageWhenIdle(g.gate.requestReadPermits)+usageWhenIdle(g.gate.largeMessageMemory) > 0 {
 			t.Error("uploads are charged to the budgets of clients")
 		}
 
@@ -79,7 +79,7 @@ func TestLargeChunks_NotOfferedToSmallOrSlowUploads(t *testing.T) {
 	})
 }
 
-func TestLargeChunks_RefusedWithoutAnOffer(t *testing.T) {
+func TestLargeChunks_RefusedUnlessServerAllowedThem(t *testing.T) {
 	withStoreService(t, func(t *testing.T, g *guardedServer) {
 		_, err := startUpload(t, g.dial(1), 0, remote.LargeChunkBytes).CloseAndRecv()
 		wantError(t, "a large first chunk", err, api.Invalid, "at most")

@@ -48,10 +48,10 @@ func (g *Gate) ReceiveLargeSubmission(stream pb.JobService_SubmitLargeJobServer,
 	}
 
 	reservedBytes := submissionCopiesInMemory * size
-	if err := g.largeMessageBudget.Acquire(stream.Context(), caller, reservedBytes); err != nil {
+	if err := g.largeMessageMemory.Acquire(stream.Context(), caller, reservedBytes); err != nil {
 		return api.AsError(err)
 	}
-	defer func() { g.largeMessageBudget.Release(caller, reservedBytes) }()
+	defer func() { g.largeMessageMemory.Release(caller, reservedBytes) }()
 
 	timeout := receiveGracePeriod + time.Duration(size/minReceiveBytesPerSecond)*time.Second
 	data, err := receiveWithTimeout(timeout, func() (rawproto.Message, error) { return receiveAllChunks(stream, size) })
@@ -63,15 +63,15 @@ func (g *Gate) ReceiveLargeSubmission(stream pb.JobService_SubmitLargeJobServer,
 	}
 
 	request := &pb.SubmitJobRequest{}
-	listBytes, err := checkDecodedListBytes(data, request, maxSubmissionListBytes, oversizedJobAdvice)
+	listBytes, err := checkRepeatedFieldMemory(data, request, maxSubmissionListBytes, oversizedJobAdvice)
 	if err != nil {
 		return err
 	}
 	// Many short list entries can need more memory than was reserved. Reserve the extra memory without waiting,
 	// because this call already holds its data in memory.
 	if listBytes > reservedBytes {
-		if grown := g.largeMessageBudget.tryGrow(caller, reservedBytes, reservedBytes+listBytes); !grown {
-			return g.largeMessageBudget.ExhaustedError()
+		if grown := g.largeMessageMemory.tryGrowReservation(caller, reservedBytes, reservedBytes+listBytes); !grown {
+			return g.largeMessageMemory.ExhaustedError()
 		}
 		reservedBytes += listBytes
 	}

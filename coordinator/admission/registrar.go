@@ -11,25 +11,25 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// GuardedRegistrar wraps a gRPC server, and adds admission control to each service that is registered through it.
-type GuardedRegistrar struct {
+// GatedServiceRegistrar wraps a gRPC server, and adds admission control to each service that is registered through it.
+type GatedServiceRegistrar struct {
 	*grpc.Server
 	gate *Gate
 }
 
 // NewRegistrar returns a registrar that adds admission control to the server's services. Every method of these services
 // must be listed in allowedRolesByMethod.
-func (g *Gate) NewRegistrar(server *grpc.Server) *GuardedRegistrar {
-	return &GuardedRegistrar{Server: server, gate: g}
+func (g *Gate) NewRegistrar(server *grpc.Server) *GatedServiceRegistrar {
+	return &GatedServiceRegistrar{Server: server, gate: g}
 }
 
 // RegisterService registers a copy of the service, in which each handler is wrapped in admission control.
-func (s *GuardedRegistrar) RegisterService(desc *grpc.ServiceDesc, server any) {
+func (s *GatedServiceRegistrar) RegisterService(desc *grpc.ServiceDesc, server any) {
 	guarded := *desc
 	guarded.Methods = make([]grpc.MethodDesc, len(desc.Methods))
 	for i, method := range desc.Methods {
 		name := mustFullMethodName(desc, method.MethodName)
-		method.Handler = s.gate.guardUnaryHandler(name, method.Handler)
+		method.Handler = s.gate.gateUnaryHandler(name, method.Handler)
 		guarded.Methods[i] = method
 	}
 
@@ -38,10 +38,10 @@ func (s *GuardedRegistrar) RegisterService(desc *grpc.ServiceDesc, server any) {
 		// Streams that only workers and coordinators may open need no read permits, because a session would hold one
 		// forever.
 		switch name := mustFullMethodName(desc, stream.StreamName); {
-		case !isClusterInternal(name):
-			stream.Handler = s.gate.guardStreamHandler(name, stream.Handler)
+		case !isClusterInternalMethod(name):
+			stream.Handler = s.gate.gateStreamHandler(name, stream.Handler)
 		case name == workpb.StoreService_CreateObject_FullMethodName:
-			stream.Handler = s.gate.offerLargeChunks(stream.Handler)
+			stream.Handler = s.gate.offerLargeUploadChunks(stream.Handler)
 		}
 		guarded.Streams[i] = stream
 	}
@@ -59,9 +59,9 @@ func mustFullMethodName(desc *grpc.ServiceDesc, method string) string {
 	return name
 }
 
-// guardUnaryHandler wraps a unary method's handler. The wrapper takes a permit, reserves memory for the response, and
+// gateUnaryHandler wraps a unary method's handler. The wrapper takes a permit, reserves memory for the response, and
 // writes the audit log.
-func (g *Gate) guardUnaryHandler(method string, handle grpc.MethodHandler) grpc.MethodHandler {
+func (g *Gate) gateUnaryHandler(method string, handle grpc.MethodHandler) grpc.MethodHandler {
 	return func(server any, ctx context.Context, receive func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
 		reader, done := g.newRequestReader(ctx, method)
 		defer done()
@@ -81,9 +81,9 @@ func (g *Gate) guardUnaryHandler(method string, handle grpc.MethodHandler) grpc.
 		if err == nil {
 			response, err = reservation.prepareResponse(ctx, response)
 		} else if reservation.reservedBytes > 0 {
-			g.largeMessageBudget.Release(reservation.caller, reservation.reservedBytes)
+			g.largeMessageMemory.Release(reservation.caller, reservation.reservedBytes)
 		}
-		delayFullError(ctx, err)
+		sleepAfterOverloadError(ctx, err)
 		return response, err
 	}
 }
@@ -92,7 +92,7 @@ func (g *Gate) guardUnaryHandler(method string, handle grpc.MethodHandler) grpc.
 // immediately.
 const fullErrorDelay = 500 * time.Millisecond
 
-func delayFullError(ctx context.Context, err error) {
+func sleepAfterOverloadError(ctx context.Context, err error) {
 	if err == nil || api.CodeOf(err) != api.Full {
 		return
 	}
@@ -102,14 +102,14 @@ func delayFullError(ctx context.Context, err error) {
 	}
 }
 
-// guardStreamHandler wraps a streaming method's handler. The wrapper takes permits and writes the audit log.
-func (g *Gate) guardStreamHandler(method string, handle grpc.StreamHandler) grpc.StreamHandler {
+// gateStreamHandler wraps a streaming method's handler. The wrapper takes permits and writes the audit log.
+func (g *Gate) gateStreamHandler(method string, handle grpc.StreamHandler) grpc.StreamHandler {
 	return func(server any, stream grpc.ServerStream) error {
 		ctx := stream.Context()
 		reader, done := g.newRequestReader(ctx, method)
 		defer done()
 
-		guarded := &guardedStream{ServerStream: stream, reader: reader}
+		guarded := &gatedServerStream{ServerStream: stream, requestReader: reader}
 		if !isMutatingMethod[method] {
 			return handle(server, guarded)
 		}
@@ -117,7 +117,7 @@ func (g *Gate) guardStreamHandler(method string, handle grpc.StreamHandler) grpc
 		audited := &auditedStream{ServerStream: guarded}
 		err := handle(server, audited)
 		g.writeAuditLog(ctx, method, nil, audited.response, err)
-		delayFullError(ctx, err)
+		sleepAfterOverloadError(ctx, err)
 		return err
 	}
 }

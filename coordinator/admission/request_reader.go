@@ -26,7 +26,7 @@ const (
 	// readPermitBytes is the memory reserved for reading one request. It is also the size limit that gRPC enforces. It
 	// is larger than maxRequestBytes, so that most oversized requests get Millrace's error message instead of gRPC's.
 	readPermitBytes = 4 << 20
-	// guaranteedReadPermits is how many read permits each caller is guaranteed in each methodGroup.
+	// guaranteedReadPermits is how many read permits each caller is guaranteed in each readPermitGroup.
 	guaranteedReadPermits = 2
 	// maxRequestBytes limits the size of a request, in bytes. It has room for one chunk of data plus the request's
 	// other fields.
@@ -45,9 +45,9 @@ const (
 // oversizedRequestAdvice is appended to the error message for a request that is too large.
 const oversizedRequestAdvice = "send a large job with SubmitLargeJob, and other data in several requests"
 
-// methodGroup is a group of methods that share read permits. A caller has a separate share of permits in each group,
+// readPermitGroup is a group of methods that share read permits. A caller has a separate share of permits in each group,
 // so its slow or idle streams don't delay its other calls.
-type methodGroup struct {
+type readPermitGroup struct {
 	name           string
 	receiveTimeout time.Duration // the time limit for one request, once its call has a permit
 }
@@ -57,14 +57,14 @@ const defaultReceiveTimeout = receiveGracePeriod + time.Second // enough for max
 
 // The method groups.
 var (
-	defaultMethodGroup = methodGroup{name: "calls", receiveTimeout: defaultReceiveTimeout}
+	defaultMethodGroup = readPermitGroup{name: "calls", receiveTimeout: defaultReceiveTimeout}
 	// The time limit for an upload's request is longer than a job waits for its files.
-	uploadMethodGroup = methodGroup{name: "uploads", receiveTimeout: 20 * time.Minute}
+	uploadMethodGroup = readPermitGroup{name: "uploads", receiveTimeout: 20 * time.Minute}
 	// Reflection has its own group, because tools leave its streams open.
-	reflectionMethodGroup = methodGroup{name: "reflection", receiveTimeout: defaultReceiveTimeout}
+	reflectionMethodGroup = readPermitGroup{name: "reflection", receiveTimeout: defaultReceiveTimeout}
 )
 
-func groupForMethod(method string) methodGroup {
+func readPermitGroupForMethod(method string) readPermitGroup {
 	switch method {
 	case pb.JobService_UploadFile_FullMethodName:
 		return uploadMethodGroup
@@ -79,27 +79,27 @@ func groupForMethod(method string) methodGroup {
 // or until the call's handler has returned.
 type requestReader struct {
 	*admittedCall
-	readPermitBudget *Budget
-	budgetKey        string          // the key in readPermitBudget: method group and caller
-	receiveTimeout   time.Duration   // the method group's time limit for one request
-	callCtx          context.Context // the call's context
-	handlerCtx       context.Context // ends when the handler returns, which may be long after a cancellation
-	// cancelPermitRelease is set if the last read has kept its permit, which is then scheduled for release. Calling it
+	readPermits       *Budget
+	groupAndCallerKey string          // the key in readPermitBudget: method group and caller
+	receiveTimeout    time.Duration   // the method group's time limit for one request
+	callCtx           context.Context // the call's context
+	handlerCtx        context.Context // ends when the handler returns, which may be long after a cancellation
+	// cancelDeferredPermitRelease is set if the last read has kept its permit, which is then scheduled for release. Calling it
 	// cancels that release, and returns false if the release has already happened.
-	cancelPermitRelease func() bool
+	cancelDeferredPermitRelease func() bool
 }
 
 // newRequestReader returns the reader for an admitted call. The caller must call the returned function when the call's
 // handler has returned.
 func (g *Gate) newRequestReader(ctx context.Context, method string) (r *requestReader, done func()) {
 	call := ctx.Value(admittedCallKey{}).(*admittedCall)
-	group := groupForMethod(method)
+	group := readPermitGroupForMethod(method)
 	r = &requestReader{
-		admittedCall:     call,
-		readPermitBudget: g.readPermitBudget,
-		budgetKey:        group.name + " of " + call.caller,
-		receiveTimeout:   group.receiveTimeout,
-		callCtx:          ctx,
+		admittedCall:      call,
+		readPermits:       g.requestReadPermits,
+		groupAndCallerKey: group.name + " of " + call.caller,
+		receiveTimeout:    group.receiveTimeout,
+		callCtx:           ctx,
 	}
 	r.handlerCtx, done = context.WithCancel(context.Background())
 	return r, done
@@ -112,7 +112,7 @@ func (r *requestReader) readRequest(receive func(any) error, m any) error {
 	if r.isCompressed {
 		return rpc.Errorf(api.Invalid, "the coordinator doesn't accept compressed requests: turn off gRPC's compression")
 	}
-	if err := r.acquirePermit(); err != nil {
+	if err := r.acquireReadPermit(); err != nil {
 		return err
 	}
 
@@ -121,7 +121,7 @@ func (r *requestReader) readRequest(receive func(any) error, m any) error {
 		return data, err
 	})
 	if err != nil {
-		r.releasePermit()
+		r.releaseReadPermit()
 		if errors.Is(err, errReceiveTimeout) { // the code Unavailable makes the client retry
 			return rpc.Errorf(api.Unavailable, "a request did not arrive within %v, and other requests need the memory: make the call again", r.receiveTimeout)
 		}
@@ -130,12 +130,12 @@ func (r *requestReader) readRequest(receive func(any) error, m any) error {
 
 	size, err := validateAndDecodeRequest(data, m)
 	if err != nil || size <= maxSmallMessageBytes {
-		r.releasePermit()
+		r.releaseReadPermit()
 		return err
 	}
 
 	// A large request keeps its permit, which accounts for its memory while the handler uses it.
-	r.cancelPermitRelease = context.AfterFunc(r.handlerCtx, r.releasePermit)
+	r.cancelDeferredPermitRelease = context.AfterFunc(r.handlerCtx, r.releaseReadPermit)
 	return nil
 }
 
@@ -160,23 +160,23 @@ func receiveWithTimeout(timeout time.Duration, receive func() (rawproto.Message,
 	}
 }
 
-// acquirePermit waits for a permit to read a request. It first releases the permit kept from the last read, so that a
+// acquireReadPermit waits for a permit to read a request. It first releases the permit kept from the last read, so that a
 // caller's uploads take turns. Its timeout is longer than the time for which an idle call can hold a permit.
-func (r *requestReader) acquirePermit() error {
-	if r.cancelPermitRelease != nil {
-		if stillHeld := r.cancelPermitRelease(); stillHeld {
-			r.releasePermit()
+func (r *requestReader) acquireReadPermit() error {
+	if r.cancelDeferredPermitRelease != nil {
+		if stillHeld := r.cancelDeferredPermitRelease(); stillHeld {
+			r.releaseReadPermit()
 		}
-		r.cancelPermitRelease = nil
+		r.cancelDeferredPermitRelease = nil
 	}
 
-	if err := r.readPermitBudget.acquireWithTimeout(r.callCtx, r.budgetKey, 1, 2*r.receiveTimeout); err != nil {
+	if err := r.readPermits.acquireWithTimeout(r.callCtx, r.groupAndCallerKey, 1, 2*r.receiveTimeout); err != nil {
 		return api.AsError(err)
 	}
 	return nil
 }
 
-func (r *requestReader) releasePermit() { r.readPermitBudget.Release(r.budgetKey, 1) }
+func (r *requestReader) releaseReadPermit() { r.readPermits.Release(r.groupAndCallerKey, 1) }
 
 // validateAndDecodeRequest validates an encoded request, and decodes it into m. It returns how much memory the decoded
 // request uses.
@@ -184,17 +184,17 @@ func validateAndDecodeRequest(data rawproto.Message, m any) (int64, error) {
 	if len(data) > maxRequestBytes {
 		return 0, rpc.Errorf(api.Invalid, "the request has %d bytes, and at most %d are allowed: %s", len(data), maxRequestBytes, oversizedRequestAdvice)
 	}
-	listBytes, err := checkDecodedListBytes(data, m.(proto.Message), maxRequestListBytes, oversizedRequestAdvice)
+	listBytes, err := checkRepeatedFieldMemory(data, m.(proto.Message), maxRequestListBytes, oversizedRequestAdvice)
 	if err != nil {
 		return 0, err
 	}
 	return int64(len(data)) + listBytes, unmarshalRequest(data, m.(proto.Message))
 }
 
-// checkDecodedListBytes returns how much memory a request's repeated fields will use once they are decoded. If that
+// checkRepeatedFieldMemory returns how much memory a request's repeated fields will use once they are decoded. If that
 // exceeds the limit, it returns an error, and appends the given advice to the error's message.
-func checkDecodedListBytes(data []byte, request proto.Message, maxBytes int64, advice string) (int64, error) {
-	listBytes, err := rawproto.EstimateDecodedListBytes(data, request.ProtoReflect().Descriptor())
+func checkRepeatedFieldMemory(data []byte, request proto.Message, maxBytes int64, advice string) (int64, error) {
+	listBytes, err := rawproto.EstimateRepeatedFieldMemory(data, request.ProtoReflect().Descriptor())
 	switch {
 	case err != nil:
 		return 0, rpc.Errorf(api.Invalid, "%v: encode the request as one message, and don't join encoded messages", err)
@@ -211,33 +211,33 @@ func unmarshalRequest(data []byte, into proto.Message) error {
 	return nil
 }
 
-// guardedStream is a server stream that reads its requests through a reader, which enforces the size and time
+// gatedServerStream is a server stream that reads its requests through a reader, which enforces the size and time
 // limits.
-type guardedStream struct {
+type gatedServerStream struct {
 	grpc.ServerStream
-	reader *requestReader
+	requestReader *requestReader
 }
 
 // RecvMsg reads a request.
-func (s *guardedStream) RecvMsg(m any) error {
-	if err := s.reader.readRequest(s.ServerStream.RecvMsg, m); err != nil {
+func (s *gatedServerStream) RecvMsg(m any) error {
+	if err := s.requestReader.readRequest(s.ServerStream.RecvMsg, m); err != nil {
 		return err
 	}
 	if r, ok := m.(*pb.WatchJobRequest); ok && proto.Size(r) <= maxWatchRequestBytes {
-		return s.releaseWindowAfterEOF()
+		return s.releaseReceiveWindowAtEOF()
 	}
 	return nil
 }
 
-// releaseWindowAfterEOF waits until the client has closed its side of the stream, and then lowers the call's memory
+// releaseReceiveWindowAtEOF waits until the client has closed its side of the stream, and then lowers the call's memory
 // charge to watchCallBytes. The client can send no more data, so the stream's window stays empty.
-func (s *guardedStream) releaseWindowAfterEOF() error {
+func (s *gatedServerStream) releaseReceiveWindowAtEOF() error {
 	switch err := s.RecvMsg(&emptypb.Empty{}); {
 	case err == nil:
 		return rpc.Errorf(api.Invalid, "the call has more than one request")
 	case !errors.Is(err, io.EOF):
 		return err
 	}
-	s.reader.releaseWindowMemory()
+	s.requestReader.releaseReceiveWindow()
 	return nil
 }

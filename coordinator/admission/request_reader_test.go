@@ -128,7 +128,7 @@ func TestRequestReader_RejectsInvalidRequestsWithAdvice(t *testing.T) {
 	withGuardedServer(t, 64<<20, func(t *testing.T, g *guardedServer) {
 		conn := g.dial(1)
 		submit := func(encoded []byte, options ...grpc.CallOption) error {
-			request := &rawproto.TrackedMessage{Data: encoded, OnWritten: func() {}}
+			request := &rawproto.MessageWithCallback{Data: encoded, OnWritten: func() {}}
 			return conn.Invoke(t.Context(), pb.JobService_SubmitJob_FullMethodName, request, new(rawproto.Message), append(options, grpc.ForceCodecV2(rawproto.Codec()))...)
 		}
 		if err := submit(named(protocol.MaxPieceBytes)); err != nil {
@@ -140,7 +140,7 @@ func TestRequestReader_RejectsInvalidRequestsWithAdvice(t *testing.T) {
 		wantError(t, "joined messages", submit(slices.Repeat(named(1), 2)), api.Invalid, "spec is encoded more than once")
 		wantError(t, "compression", submit(named(1), grpc.UseCompressor(gzip.Name)), api.Invalid, "turn off")
 		wantError(t, "no message", submit([]byte{0xff}), api.Invalid, "can't be decoded")
-		if n := usageWhenIdle(g.gate.readPermitBudget); n != 0 {
+		if n := usageWhenIdle(g.gate.requestReadPermits); n != 0 {
 			t.Errorf("ended calls hold %d permits", n)
 		}
 	})
@@ -166,7 +166,7 @@ func TestReadPermits_LimitedPerCaller(t *testing.T) {
 				for range permits {
 					go call(ctx, conn)
 				}
-				if got := usageWhenIdle(g.gate.readPermitBudget); got != want {
+				if got := usageWhenIdle(g.gate.requestReadPermits); got != want {
 					t.Errorf("%s: %d callers hold %d permits, want %d", name, host+1, got, want)
 				}
 			}
@@ -174,7 +174,7 @@ func TestReadPermits_LimitedPerCaller(t *testing.T) {
 				t.Errorf("%s: a new caller: %v", name, err)
 			}
 			cancel()
-			if n := usageWhenIdle(g.gate.readPermitBudget); n != 0 {
+			if n := usageWhenIdle(g.gate.requestReadPermits); n != 0 {
 				t.Errorf("%s: ended calls hold %d permits", name, n)
 			}
 		})
@@ -206,14 +206,14 @@ func TestReadPermits_IdleStreamsDoNotBlockOtherCalls(t *testing.T) {
 					t.Errorf("a job of %d bytes, beside idle streams of %s: %v", size, idle, err)
 				}
 			}
-			if took := time.Since(began); took > 0 && groupForMethod(idle) != defaultMethodGroup {
+			if took := time.Since(began); took > 0 && readPermitGroupForMethod(idle) != defaultMethodGroup {
 				t.Errorf("the jobs waited %v for idle streams of %s", took, idle)
 			}
 			if err := conn.Invoke(t.Context(), pb.JobService_UploadFile_FullMethodName, &pb.UploadFileRequest{}, &pb.UploadFileResponse{}); err != nil {
 				t.Errorf("an upload, beside idle streams of %s: %v", idle, err)
 			}
 			time.Sleep(time.Hour) // advances the fake clock of synctest
-			if n := usageWhenIdle(g.gate.readPermitBudget); n != 0 {
+			if n := usageWhenIdle(g.gate.requestReadPermits); n != 0 {
 				t.Fatalf("after an hour, idle streams of %s hold %d permits", idle, n)
 			}
 			for _, stream := range streams {
@@ -274,7 +274,7 @@ func TestLargeSubmission_FailsOnLateOrMismatchedChunks(t *testing.T) {
 		wantError(t, "no size", send(true, data), api.Invalid, "size_bytes")
 		wantError(t, "no message", send(true), api.Invalid, "size_bytes")
 		wantError(t, "too large", send(true, &pb.SubmitLargeJobRequest{SizeBytes: protocol.MaxMessageBytes + 1}), api.Invalid, oversizedJobAdvice)
-		if bytes, permits := usageWhenIdle(g.gate.largeMessageBudget), usageWhenIdle(g.gate.readPermitBudget); bytes+permits != 0 {
+		if bytes, permits := usageWhenIdle(g.gate.largeMessageMemory), usageWhenIdle(g.gate.requestReadPermits); bytes+permits != 0 {
 			t.Errorf("ended calls hold %d bytes and %d permits", bytes, permits)
 		}
 	})
@@ -306,7 +306,7 @@ func TestLargeSubmission_LimitsListMemoryBeforeDecoding(t *testing.T) {
 			t.Errorf("another caller: %v", err)
 		}
 		g.server.Stop()
-		if n := usageWhenIdle(g.gate.largeMessageBudget); n != 0 {
+		if n := usageWhenIdle(g.gate.largeMessageMemory); n != 0 {
 			t.Errorf("ended calls hold %d bytes", n)
 		}
 	})
@@ -315,7 +315,7 @@ func TestLargeSubmission_LimitsListMemoryBeforeDecoding(t *testing.T) {
 // One large submission may take all of a small budget. Other callers still get their answers.
 func TestResponseMemory_GuaranteedDespiteLargeSubmission(t *testing.T) {
 	gate := New(slog.New(slog.DiscardHandler), 16<<20)
-	if !gate.largeMessageBudget.TryAcquire("mallory", 64<<20) || !gate.largeMessageBudget.TryAcquire("anna", 1<<20) {
+	if !gate.largeMessageMemory.TryAcquire("mallory", 64<<20) || !gate.largeMessageMemory.TryAcquire("anna", 1<<20) {
 		t.Error("there is no memory for an answer of 1 MiB")
 	}
 }

@@ -31,7 +31,7 @@ func ReserveResponseMemory(ctx context.Context, bytes int) error {
 }
 
 func (r *responseReservation) reserve(ctx context.Context, bytes int64) error {
-	if err := r.gate.largeMessageBudget.Acquire(ctx, r.caller, bytes); err != nil {
+	if err := r.gate.largeMessageMemory.Acquire(ctx, r.caller, bytes); err != nil {
 		return api.AsError(err)
 	}
 	r.reservedBytes = bytes
@@ -51,7 +51,7 @@ func (r *responseReservation) prepareResponse(ctx context.Context, response any)
 		return response, nil
 	}
 
-	release := sync.OnceFunc(func() { r.gate.largeMessageBudget.Release(r.caller, r.reservedBytes) })
+	release := sync.OnceFunc(func() { r.gate.largeMessageMemory.Release(r.caller, r.reservedBytes) })
 	data, err := proto.Marshal(m)
 	if err != nil {
 		release()
@@ -65,5 +65,5 @@ func (r *responseReservation) prepareResponse(ctx context.Context, response any)
 		stopWatchingConnection()
 		release()
 	}
-	return &rawproto.TrackedMessage{Data: data, OnWritten: onWritten}, nil
+	return &rawproto.MessageWithCallback{Data: data, OnWritten: onWritten}, nil
 }

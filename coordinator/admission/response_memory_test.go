@@ -87,18 +87,18 @@ func testUnreadResponsesHoldMemory(t *testing.T) {
 	if _, err := workpb.NewPlanServiceClient(conn).GetBatch(t.Context(), &workpb.GetBatchRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	if got := usageWhenIdle(gate.largeMessageBudget); got != 0 {
+	if got := usageWhenIdle(gate.largeMessageMemory); got != 0 {
 		t.Errorf("answers that were read hold %d bytes", got)
 	}
 	close(stall)
 	for range 20 {
 		go client.GetJob(t.Context(), &pb.GetJobRequest{}) //nolint:errcheck // it is never read
 	}
-	if got := usageWhenIdle(gate.largeMessageBudget); got <= 3*responseBytes || got > 5*responseBytes {
+	if got := usageWhenIdle(gate.largeMessageMemory); got <= 3*responseBytes || got > 5*responseBytes {
 		t.Errorf("a client that reads nothing holds %d bytes, want over %d and at most %d", got, 3*responseBytes, 5*responseBytes)
 	}
 	conn.Close()
-	if got := usageWhenIdle(gate.largeMessageBudget); got != 0 {
+	if got := usageWhenIdle(gate.largeMessageMemory); got != 0 {
 		t.Errorf("a connection that has ended holds %d bytes", got)
 	}
 }

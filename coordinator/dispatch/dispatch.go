@@ -48,11 +48,11 @@ type Dispatcher struct {
 	log    Log // nil if facts are not persisted
 	shell  Shell
 
-	durableFactCount uint64                        // how many of the ledger's facts the log has confirmed
-	unassignedOrders []ledger.Order                // orders and callbacks that are not yet assigned to a log entry
-	pendingEntries   []pendingEntry                // sorted by entry number
-	heldGrants       map[model.Fence]*workpb.Lease // grants that wait for the log
-	creditRefunds    []ledger.CreditGranted        // credit to return to workers whose held grants were revoked
+	durableFactCount   uint64                        // how many of the ledger's facts the log has confirmed
+	unflushedOrders    []ledger.Order                // orders and callbacks that are not yet assigned to a log entry
+	pendingEntries     []pendingEntry                // sorted by entry number
+	grantsAwaitingLog  map[model.Fence]*workpb.Lease // grants that wait for the log
+	leaseCreditRefunds []ledger.CreditGranted        // credit to return to workers whose held grants were revoked
 }
 
 // pendingEntry is a group of deferred orders that wait for the same log entry to become durable.
@@ -66,11 +66,11 @@ type pendingEntry struct {
 // Without a log, every fact counts as durable at once.
 func New(l *ledger.Ledger, durableFactCount uint64, log Log, shell Shell) *Dispatcher {
 	return &Dispatcher{
-		ledger:           l,
-		log:              log,
-		shell:            shell,
-		durableFactCount: durableFactCount,
-		heldGrants:       map[model.Fence]*workpb.Lease{},
+		ledger:            l,
+		log:               log,
+		shell:             shell,
+		durableFactCount:  durableFactCount,
+		grantsAwaitingLog: map[model.Fence]*workpb.Lease{},
 	}
 }
 
@@ -88,12 +88,12 @@ func (d *Dispatcher) HandleEvent(e ledger.Event) *ledger.Response {
 	for _, order := range decision.Orders {
 		d.dispatchOrder(order)
 	}
-	d.unassignedOrders = append(d.unassignedOrders, decision.DeferredOrders...)
+	d.unflushedOrders = append(d.unflushedOrders, decision.DeferredOrders...)
 
 	// Refunds are new events, so they must wait until this decision has been dispatched.
-	for len(d.creditRefunds) > 0 {
-		credit := d.creditRefunds[0]
-		d.creditRefunds = d.creditRefunds[1:]
+	for len(d.leaseCreditRefunds) > 0 {
+		credit := d.leaseCreditRefunds[0]
+		d.leaseCreditRefunds = d.leaseCreditRefunds[1:]
 		d.HandleEvent(credit)
 	}
 	return decision.Response
@@ -101,18 +101,18 @@ func (d *Dispatcher) HandleEvent(e ledger.Event) *ledger.Response {
 
 // WhenDurable calls f once all facts so far are durable, and the log has confirmed that this coordinator still leads.
 // The function f may call WhenDurable again, but must not call HandleEvent.
-func (d *Dispatcher) WhenDurable(f func()) { d.unassignedOrders = append(d.unassignedOrders, f) }
+func (d *Dispatcher) WhenDurable(f func()) { d.unflushedOrders = append(d.unflushedOrders, f) }
 
 // FlushDeferredOrders asks the log which entry will make all new facts durable, and makes the new deferred orders wait
 // for that entry.
 func (d *Dispatcher) FlushDeferredOrders() {
 	if d.log == nil {
 		// Don't use range, because a delivered order may append to the list.
-		for i := 0; i < len(d.unassignedOrders); i++ {
-			d.runDeferredOrder(d.unassignedOrders[i])
+		for i := 0; i < len(d.unflushedOrders); i++ {
+			d.runDeferredOrder(d.unflushedOrders[i])
 		}
-		clear(d.unassignedOrders)
-		d.unassignedOrders = d.unassignedOrders[:0]
+		clear(d.unflushedOrders)
+		d.unflushedOrders = d.unflushedOrders[:0]
 		return
 	}
 
@@ -121,10 +121,10 @@ func (d *Dispatcher) FlushDeferredOrders() {
 	if n := len(d.pendingEntries); n > 0 {
 		coveredFactCount = d.pendingEntries[n-1].factCount
 	}
-	if len(d.unassignedOrders) > 0 || factCount > coveredFactCount {
-		entry := pendingEntry{entryNumber: d.log.Barrier(), factCount: factCount, deferredOrders: d.unassignedOrders}
+	if len(d.unflushedOrders) > 0 || factCount > coveredFactCount {
+		entry := pendingEntry{entryNumber: d.log.Barrier(), factCount: factCount, deferredOrders: d.unflushedOrders}
 		d.pendingEntries = append(d.pendingEntries, entry)
-		d.unassignedOrders = nil
+		d.unflushedOrders = nil
 	}
 }
 
@@ -143,9 +143,9 @@ func (d *Dispatcher) HandleEntryDurable(number consensus.EntryNumber) {
 	}
 }
 
-// IsJobEndPending reports whether a job has ended but its end is not yet durable, so that its cleanup has not started.
+// IsJobEndAwaitingLog reports whether a job has ended but its end is not yet durable, so that its cleanup has not started.
 // The shell must not retry such a job, because the cleanup would delete the retry's outputs.
-func (d *Dispatcher) IsJobEndPending(id model.JobID) bool {
+func (d *Dispatcher) IsJobEndAwaitingLog(id model.JobID) bool {
 	endsJob := func(order ledger.Order) bool {
 		ended, ok := order.(ledger.AnnounceJobEnded)
 		return ok && ended.Job == id
@@ -155,7 +155,7 @@ func (d *Dispatcher) IsJobEndPending(id model.JobID) bool {
 			return true
 		}
 	}
-	return slices.ContainsFunc(d.unassignedOrders, endsJob)
+	return slices.ContainsFunc(d.unflushedOrders, endsJob)
 }
 
 func (d *Dispatcher) runDeferredOrder(order ledger.Order) {
@@ -179,8 +179,8 @@ func (d *Dispatcher) dispatchOrder(order ledger.Order) {
 			return
 		}
 	case ledger.Revoke:
-		if d.heldGrants[o.Fence] != nil {
-			d.revokeHeldGrant(o)
+		if d.grantsAwaitingLog[o.Fence] != nil {
+			d.revokeUnsentGrant(o)
 			return
 		}
 	}
@@ -190,15 +190,15 @@ func (d *Dispatcher) dispatchOrder(order ledger.Order) {
 // holdGrantUntilDurable delays a grant until all facts so far are durable.
 func (d *Dispatcher) holdGrantUntilDurable(g ledger.Grant) {
 	fence := model.FenceFromProto(g.Lease.Fence)
-	d.heldGrants[fence] = g.Lease
+	d.grantsAwaitingLog[fence] = g.Lease
 	d.ledger.MarkGrantUnsent(g)
 
 	d.WhenDurable(func() {
 		d.ledger.MarkGrantSent(g)
-		if d.heldGrants[fence] != nil && d.isJobActive(g) {
+		if d.grantsAwaitingLog[fence] != nil && d.isJobActive(g) {
 			d.shell.ExecuteOrder(g)
 		}
-		delete(d.heldGrants, fence)
+		delete(d.grantsAwaitingLog, fence)
 	})
 }
 
@@ -208,16 +208,16 @@ func (d *Dispatcher) isJobActive(g ledger.Grant) bool {
 	return j != nil && !j.Phase.HasEnded()
 }
 
-// revokeHeldGrant cancels a grant that still waits for the log, so the worker has never seen it. It refunds the
+// revokeUnsentGrant cancels a grant that still waits for the log, so the worker has never seen it. It refunds the
 // worker's credit. A revocation with OnlyIfQueued is ignored, because it is merely a request to return the lease.
-func (d *Dispatcher) revokeHeldGrant(r ledger.Revoke) {
+func (d *Dispatcher) revokeUnsentGrant(r ledger.Revoke) {
 	if r.OnlyIfQueued {
 		return
 	}
-	lease := d.heldGrants[r.Fence]
-	delete(d.heldGrants, r.Fence)
+	lease := d.grantsAwaitingLog[r.Fence]
+	delete(d.grantsAwaitingLog, r.Fence)
 	if !lease.SharesSlot {
 		refund := ledger.CreditGranted{Worker: r.Worker, Session: r.Session, Leases: 1, IsRefund: true}
-		d.creditRefunds = append(d.creditRefunds, refund)
+		d.leaseCreditRefunds = append(d.leaseCreditRefunds, refund)
 	}
 }

@@ -48,7 +48,7 @@ func (s *slowLeader) expireLeases() {
 // newSlowLeader returns a leader that holds a grant for worker a. It is the only batch of a job with --retries 0.
 func newSlowLeader() *slowLeader {
 	config := ledger.DefaultConfig()
-	config.SuspensionThreshold = 0
+	config.LeaderFreezeThreshold = 0
 	l := ledger.New(config, state.New(), 1, 1, 1)
 	s := &slowLeader{now: l.Now()}
 	s.Dispatcher = New(l, 0, &s.fakeLog, s)
@@ -69,7 +69,7 @@ func newSlowLeader() *slowLeader {
 	return s
 }
 
-func TestGrant_CountsAsAStartOnlyIfSent(t *testing.T) {
+func TestGrant_UnsentGrantDoesNotCountAsBatchStart(t *testing.T) {
 	for name, loseWorker := range map[string]func(*slowLeader){
 		"signal": func(s *slowLeader) { s.HandleEvent(ledger.WorkerDrainStarted{Worker: "a", Session: 1}) },
 		"operator": func(s *slowLeader) {

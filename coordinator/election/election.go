@@ -50,37 +50,37 @@ const (
 // FailureDetector is a standby's failure detector for the leader of one term. Its times count from the moment at which
 // the standby learned of that term, and its zero value is ready for use.
 type FailureDetector struct {
-	lastHealthyAt   time.Duration
-	lastCheckFailed bool
+	lastHealthyAt         time.Duration
+	lastHealthCheckFailed bool
 
-	// Workers have been calling the standby from firstWorkerCallAt to lastWorkerCallAt, while the leader had no
+	// Workers have been calling the standby from firstAttachAttemptAt to lastAttachAttemptAt, while the leader had no
 	// workers.
-	firstWorkerCallAt, lastWorkerCallAt time.Duration
+	firstAttachAttemptAt, lastAttachAttemptAt time.Duration
 }
 
 // RecordHealthCheck records whether the leader has confirmed that it leads. A check that timed out has not passed.
 func (d *FailureDetector) RecordHealthCheck(now time.Duration, passed bool) {
-	d.lastCheckFailed = !passed
+	d.lastHealthCheckFailed = !passed
 	if passed {
 		d.lastHealthyAt = now
 	}
 }
 
-// RecordWorkerCall records that a worker has tried to attach to the standby. The argument logged comes from the
+// RecordWorkerAttachAttempt records that a worker has tried to attach to the standby. The argument logged comes from the
 // standby's replica of the state.
-func (d *FailureDetector) RecordWorkerCall(now time.Duration, logged state.LeaderLiveness) {
-	continuesCalls := d.lastWorkerCallAt > 0 && now-d.lastWorkerCallAt < leaderIsolationTimeout
+func (d *FailureDetector) RecordWorkerAttachAttempt(now time.Duration, logged state.LeaderLiveness) {
+	continuesCalls := d.lastAttachAttemptAt > 0 && now-d.lastAttachAttemptAt < leaderIsolationTimeout
 	if !continuesCalls || !logged.LacksWorkers {
-		d.firstWorkerCallAt = now
+		d.firstAttachAttemptAt = now
 	}
-	d.lastWorkerCallAt = now
+	d.lastAttachAttemptAt = now
 }
 
 // JudgeLeader returns the verdict on the leader. The argument logSilence comes from consensus.Machine.LeaderSilence.
 func (d *FailureDetector) JudgeLeader(now, logSilence time.Duration, logged state.LeaderLiveness) LeaderVerdict {
-	isUnreachable := d.lastCheckFailed && now-d.lastHealthyAt >= LeaderSilenceTimeout
-	workersCalledRecently := now-d.lastWorkerCallAt < leaderIsolationTimeout
-	workersKeepCalling := workersCalledRecently && d.lastWorkerCallAt-d.firstWorkerCallAt >= leaderIsolationTimeout
+	isUnreachable := d.lastHealthCheckFailed && now-d.lastHealthyAt >= LeaderSilenceTimeout
+	workersCalledRecently := now-d.lastAttachAttemptAt < leaderIsolationTimeout
+	workersKeepCalling := workersCalledRecently && d.lastAttachAttemptAt-d.firstAttachAttemptAt >= leaderIsolationTimeout
 
 	switch {
 	case isUnreachable && logSilence >= LeaderSilenceTimeout:
@@ -91,21 +91,21 @@ func (d *FailureDetector) JudgeLeader(now, logSilence time.Duration, logged stat
 	return LeaderHealthy
 }
 
-// PeerChange is the latest thing that a coordinator has learned about other coordinators from outside the log's facts.
-type PeerChange int
+// CoordinatorPeerChange is the latest thing that a coordinator has learned about other coordinators from outside the log's facts.
+type CoordinatorPeerChange int
 
 const (
 	// NoPeerChange leaves the log's record as it is. An earlier leader at another address doesn't count as a peer,
 	// because a lone coordinator may have moved.
-	NoPeerChange PeerChange = iota
+	NoPeerChange CoordinatorPeerChange = iota
 	// PeerDiscovered means that gossip has reported a standby, or that this coordinator was deposed while it ran.
 	PeerDiscovered
 	// LastPeerLeft means that a coordinator was stopped on purpose, and that gossip reports no other one alive.
 	LastPeerLeft
 )
 
-// NextLiveness returns what the leader's log should say about it.
-func NextLiveness(logged state.LeaderLiveness, change PeerChange, hearsWorkers bool) state.LeaderLiveness {
+// ComputeLeaderLiveness returns what the leader's log should say about it.
+func ComputeLeaderLiveness(logged state.LeaderLiveness, change CoordinatorPeerChange, hearsWorkers bool) state.LeaderLiveness {
 	hasStandby := change == PeerDiscovered || change == NoPeerChange && logged.HasStandby
 	return state.LeaderLiveness{HasStandby: hasStandby, LacksWorkers: hasStandby && !hearsWorkers}
 }

@@ -8,7 +8,7 @@ import (
 )
 
 // The leader keeps writing but fails its health checks, and workers call the standby at the given seconds.
-func TestFailureDetector_IsolationNeedsPersistentWorkerCalls(t *testing.T) {
+func TestFailureDetector_LeaderIsIsolatedOnlyIfWorkersKeepDialingStandby(t *testing.T) {
 	for name, c := range map[string]struct {
 		calls             []time.Duration
 		workerless, judge time.Duration
@@ -28,7 +28,7 @@ func TestFailureDetector_IsolationNeedsPersistentWorkerCalls(t *testing.T) {
 		var d FailureDetector
 		d.RecordHealthCheck(0, false)
 		for _, second := range c.calls {
-			d.RecordWorkerCall(second*time.Second, loggedAt(second))
+			d.RecordWorkerAttachAttempt(second*time.Second, loggedAt(second))
 		}
 		if got := d.JudgeLeader(c.judge*time.Second, 0, loggedAt(c.judge)); got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)

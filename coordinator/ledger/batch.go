@@ -20,17 +20,17 @@ type batch struct {
 	kind     model.LeaseKind
 	from, to model.Position
 	number   uint32
-	// isPlaceholder means that the batch only stands for the first batch of a free range, which has not been cut yet.
-	isPlaceholder bool
+	// isUncutPlaceholder means that the batch only stands for the first batch of a free range, which has not been cut yet.
+	isUncutPlaceholder bool
 
 	phase   batchPhase // changed only by setPhase
 	lease   *lease     // set if and only if the phase is batchLeased
 	retryAt model.Time // set if and only if the phase is batchDelayed
 
-	slotPolicy      slotPolicy
-	needsIsolation  bool // the batch may crash workers, so it runs alone
-	ineligibilities ineligibilityList
-	blamedFailure   *blame.BatchFailures // nil until a failure that a worker or its host may have caused
+	slotPolicy            slotPolicy
+	needsCrashIsolation   bool // the batch may crash workers, so it runs alone
+	ineligibilities       ineligibilityList
+	failuresBlamedOnHosts *blame.BatchFailures // nil until a failure that a worker or its host may have caused
 	attemptHistory
 	bisectionState
 }
@@ -48,7 +48,7 @@ type attemptHistory struct {
 
 	retriesOnOtherHost bool // the last lease promised that another host would retry a failed invocation
 	usedExtraAttempt   bool // the batch has been granted its extra attempt
-	// failedOnlyOnFullDisks means that all the failures behind blamedFailure were full disks.
+	// failedOnlyOnFullDisks means that all the failures behind failuresBlamedOnHosts were full disks.
 	failedOnlyOnFullDisks bool
 
 	// diskFullErr is the batch's last failure, if that failure was a full disk. A later failure clears it, unless the
@@ -56,13 +56,13 @@ type attemptHistory struct {
 	diskFullErr       attemptError
 	diskWaitStartedAt model.Time // when the batch first waited for disk space; 0 for never
 
-	firstRetryNumber uint32 // the retry number that the next lease starts at; see Lease.first_retry_number
-	// factsRequiredToRetry is the number of facts up to and including the fact that postponed this retry.
-	factsRequiredToRetry uint64
+	nextCallRetryNumber uint32 // the retry number that the next lease starts at; see Lease.first_retry_number
+	// durableFactsBeforeRetry is the number of facts up to and including the fact that postponed this retry.
+	durableFactsBeforeRetry uint64
 
-	// outOfMemoryAtBytes is the most memory that the batch has run out of while it had a whole worker; 0 if it never
+	// largestInsufficientMemoryBytes is the most memory that the batch has run out of while it had a whole worker; 0 if it never
 	// has.
-	outOfMemoryAtBytes int64
+	largestInsufficientMemoryBytes int64
 
 	// knownMinDuration is a lower bound on the batch's duration. It comes from attempts that were cut off when their
 	// workers left.
@@ -71,10 +71,10 @@ type attemptHistory struct {
 
 // bisectionState is a batch's state in the search for a bad record, which repeatedly halves a failed batch.
 type bisectionState struct {
-	splitFromBatchNumber uint32 // the number of the original batch; 0 if the batch is not a part
-	inheritedAttempts    uint32 // attempts spent before the batch was split off
-	attemptsBeforeBisect uint32 // attempts spent on processing, before the search began
-	isIndivisible        bool   // a worker found no place at which to split the batch
+	splitFromBatchNumber        uint32 // the number of the original batch; 0 if the batch is not a part
+	attemptsInheritedFromParent uint32 // attempts spent before the batch was split off
+	attemptsBeforeBisect        uint32 // attempts spent on processing, before the search began
+	isIndivisible               bool   // a worker found no place at which to split the batch
 }
 
 // slotPolicy says how many slots a batch's leases take. A batch can only move to a higher slotPolicy, never back.
@@ -99,7 +99,7 @@ const (
 	// The batch is backing off until retryAt, when endBatchDelay runs.
 	batchDelayed
 	// The batch has no attempt left. It waits to see whether other batches succeed, which would rule out an outage.
-	batchSuspect
+	batchOutageSuspect
 	// The batch has failed permanently. It fails the job only if the job's LIMIT turns out to need it.
 	batchParked
 	// The batch has left stage.batches. Timers and duplicate leases may still point to it.
@@ -116,15 +116,15 @@ func (p batchPhase) String() string {
 // it (see tryAdoptLease). A waiting batch is dropped when a late attempt finishes its range, or when its stage ends. A
 // batch that has used its only attempt becomes delayed instead of ready (see makeBatchReady).
 var legalPhaseTransitions = [...][]batchPhase{
-	batchUndecided: {batchReady, batchLeased, batchDelayed, batchSuspect, batchParked, batchDropped},
+	batchUndecided: {batchReady, batchLeased, batchDelayed, batchOutageSuspect, batchParked, batchDropped},
 	batchReady:     {batchLeased, batchDelayed, batchParked, batchDropped}, // failOrPauseIfIneligible may delay or park a ready batch
 	batchLeased:    {batchUndecided},
 	// The verdict in endBatchDelay may turn a delayed batch into a suspect.
-	batchDelayed: {batchReady, batchLeased, batchDelayed, batchSuspect, batchParked, batchDropped},
-	// The function resolveSuspectBatches makes a suspect undecided.
-	batchSuspect: {batchReady, batchLeased, batchDelayed, batchUndecided, batchDropped},
-	batchParked:  {batchReady, batchLeased, batchDelayed, batchDropped},
-	batchDropped: {},
+	batchDelayed: {batchReady, batchLeased, batchDelayed, batchOutageSuspect, batchParked, batchDropped},
+	// The function resolveOutageSuspectBatches makes a suspect undecided.
+	batchOutageSuspect: {batchReady, batchLeased, batchDelayed, batchUndecided, batchDropped},
+	batchParked:        {batchReady, batchLeased, batchDelayed, batchDropped},
+	batchDropped:       {},
 }
 
 // setPhase changes a batch's phase, and is the only function that does so. It updates the stage's lists, and clears
@@ -147,8 +147,8 @@ func (b *batch) setPhase(next batchPhase) {
 	switch next {
 	case batchReady:
 		stage.readyBatches = slices.Insert(stage.readyBatches, stage.readyBatchIndex(b), b)
-	case batchSuspect:
-		stage.mayHaveSuspectBatches = true
+	case batchOutageSuspect:
+		stage.mayHaveOutageSuspectBatches = true
 	case batchDropped:
 		i := stage.batches.FirstEndingAfter(b.from)
 		stage.batches.RemoveByIndex(i, i+1)
@@ -164,9 +164,9 @@ func (s *stage) readyBatchIndex(wanted *batch) int {
 // isPending reports whether the batch waits only for a worker, or for its delay to pass.
 func (b *batch) isPending() bool { return b.phase == batchReady || b.phase == batchDelayed }
 
-// awaitsOtherBatches reports whether the batch waits for the outcomes of other batches.
-func (b *batch) awaitsOtherBatches() bool {
-	return b.phase == batchSuspect || b.phase == batchParked
+// awaitsOtherBatchOutcomes reports whether the batch waits for the outcomes of other batches.
+func (b *batch) awaitsOtherBatchOutcomes() bool {
+	return b.phase == batchOutageSuspect || b.phase == batchParked
 }
 
 // addBatch cuts a batch from the stage's free positions, and returns it. The caller must then set the batch's phase.
@@ -176,7 +176,7 @@ func (l *Ledger) addBatch(stage *stage, from, to model.Position) *batch {
 
 	// If a duplicate lease still runs on this range, continue from its attempt number. Programs use that number in
 	// file names, so it must not repeat.
-	for _, lease := range stage.duplicateLeases {
+	for _, lease := range stage.speculatedLeases {
 		if lease.batch.from < to && from < lease.batch.to {
 			batch.leasesGranted = max(batch.leasesGranted, lease.batch.leasesGranted)
 		}
@@ -195,7 +195,7 @@ func (l *Ledger) makeBatchReady(batch *batch) {
 		return
 	}
 	batch.setPhase(batchReady)
-	l.needsFleetPass = true
+	l.needsOfferToAllWorkers = true
 }
 
 // delayBatch makes a batch wait for the given duration, after which endBatchDelay handles it.
@@ -211,7 +211,7 @@ func (l *Ledger) endBatchDelay(batch *batch) {
 	case batch.phase != batchDelayed || batch.retryAt > l.now:
 		return // the timer is out of date
 	case batch.isRerunForbidden():
-		l.applyVerdict(batch, l.buildFailedBatch(batch).DecideAfterLastStart())
+		l.applyFailureVerdict(batch, l.summarizeFailedBatch(batch).DecideWhenRerunForbidden())
 	default:
 		l.makeBatchReady(batch)
 	}
@@ -222,7 +222,7 @@ func (b *batch) inputRange() model.Range {
 	return model.Range{Job: b.stage.job.ID, Stage: b.stage.index, From: b.from, To: b.to}
 }
 
-func (b *batch) coversStage() bool {
+func (b *batch) coversWholeStageInput() bool {
 	durable := b.stage.durable
 	return b.kind == model.KindProcess && b.to-b.from == durable.PositionCount && !durable.InputStillGrowing
 }
@@ -230,7 +230,7 @@ func (b *batch) coversStage() bool {
 // inputBytes returns the approximate size of a batch's input.
 func (l *Ledger) inputBytes(batch *batch) int64 {
 	stage := batch.stage
-	if stage.hasRecordLayout() {
+	if stage.hasRecordBasedPositions() {
 		return stage.layout.EstimateBytes(batch.from, batch.to)
 	}
 	bytesPerPosition := stage.inputSizes.PartitionedBytes / int64(stage.durable.PositionCount)

@@ -23,9 +23,9 @@ const clockSkewTolerance = 2 * time.Second
 // skew. termStartTime computes both times, and picks the one that is closer to the last logged time. The result is
 // never earlier than a logged time.
 func termStartTime(durable *state.State, wall model.Time) model.Time {
-	lastLoggedAt := durable.SkewMeasuredAt
+	lastLoggedAt := durable.ClockSkewMeasuredAt
 	for _, job := range durable.Jobs {
-		lastLoggedAt = max(lastLoggedAt, job.RunStartedAt(), job.EndedAt, job.ReadersChangedAt)
+		lastLoggedAt = max(lastLoggedAt, job.RunStartedAt(), job.EndedAt, job.ReadingClientsChangedAt)
 	}
 	skewed := wall.Add(-durable.ClockSkew)
 	if skewed.Sub(lastLoggedAt).Abs() < wall.Sub(lastLoggedAt).Abs() {

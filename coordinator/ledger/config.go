@@ -15,18 +15,18 @@ type Config struct {
 
 	// FailoverGrace is how long a new leader waits for the previous leader's workers.
 	FailoverGrace time.Duration
-	// SuspensionThreshold is the threshold for detecting that the leader's process was suspended: a step comes at least
+	// LeaderFreezeThreshold is the threshold for detecting that the leader's process was suspended: a step comes at least
 	// this late. Leases are then extended. 0 turns the detection off.
-	SuspensionThreshold time.Duration
+	LeaderFreezeThreshold time.Duration
 	// BackoffMin and BackoffMax bound the wait before the next attempt.
 	BackoffMin, BackoffMax time.Duration
-	// RecallQueuedAfter is how long a lease may be queued at a busy worker before it is taken back and given to an idle
+	// RecallQueuedLeaseAfter is how long a lease may be queued at a busy worker before it is taken back and given to an idle
 	// worker.
-	RecallQueuedAfter time.Duration
-	// LargeStageBytes is a size threshold. If a stage has only one batch, and its input is at least this large, the
-	// batch takes all free slots of its worker. An exchange smaller than LargeStageBytes is read in one batch, which
+	RecallQueuedLeaseAfter time.Duration
+	// MinMultiSlotStageBytes is a size threshold. If a stage has only one batch, and its input is at least this large, the
+	// batch takes all free slots of its worker. An exchange smaller than MinMultiSlotStageBytes is read in one batch, which
 	// also takes all free slots.
-	LargeStageBytes int64
+	MinMultiSlotStageBytes int64
 	// MaxConsecutiveLosses is the number of workers in a row whose loss makes a batch fail.
 	MaxConsecutiveLosses uint32
 	// NoProgressTimeout is how long other batches wait for a batch that makes no progress. It applies to three kinds of
@@ -36,10 +36,10 @@ type Config struct {
 	// SpeculationFactor is the threshold for speculative execution. A batch gets a second attempt when its remaining
 	// time is at least SpeculationFactor times the expected duration of a new attempt. 0 turns speculation off.
 	SpeculationFactor float64
-	// IdenticalFailureLimit is how many batches in a row must fail with the same error to open the breaker; see also
-	// failJobAfterOtherBatches. MaxBreakerCooldown is the longest wait between trials.
-	IdenticalFailureLimit int
-	MaxBreakerCooldown    time.Duration
+	// BreakerFailureThreshold is how many batches in a row must fail with the same error to open the breaker; see also
+	// failJobOnceOtherBatchesEnd. MaxBreakerCooldown is the longest wait between trials.
+	BreakerFailureThreshold int
+	MaxBreakerCooldown      time.Duration
 
 	// MergeFanIn is how many neighbouring outputs one merge reads. If a stage has more than MergeFanIn outputs,
 	// with at least MinMergeBytes in total, they are merged before a later stage reads them.
@@ -50,10 +50,10 @@ type Config struct {
 	MaxInlineResultBytes, MaxInlineLeaseBytes int
 	// MaxOutputsReadPerStage limits the outputs that a stage reads, so that a lease fits into a message.
 	MaxOutputsReadPerStage int
-	// MaxUnreadBytes and MaxUnreadOutputs limit the unread part of a read-once result. At either limit,
+	// MaxUnreadResultBytes and MaxUnreadResultOutputs limit the unread part of a read-once result. At either limit,
 	// the job waits for its reader.
-	MaxUnreadBytes   int64
-	MaxUnreadOutputs int
+	MaxUnreadResultBytes   int64
+	MaxUnreadResultOutputs int
 
 	// SlotQuotasByUser limits each named user's slots across all jobs. DefaultSlotQuota applies to the other
 	// users; 0 is no limit.
@@ -71,9 +71,9 @@ type Config struct {
 	// RetentionAfterRead is how long a job is kept after its last reader has left, in case that reader resumes.
 	// MaxRetentionExtension is the longest time by which readers can delay a job's expiry.
 	RetentionAfterRead, MaxRetentionExtension time.Duration
-	// KeyRetention is how long a submission's key is remembered after its job is gone. TemporaryKeyRetention applies
+	// SubmissionKeyRetention is how long a submission's key is remembered after its job is gone. TemporaryKeyRetention applies
 	// instead if the client generated the key itself.
-	KeyRetention, TemporaryKeyRetention time.Duration
+	SubmissionKeyRetention, TemporaryKeyRetention time.Duration
 	// MaxEndedJobs limits the number of ended jobs. MaxLiveJobs limits the number of live jobs. MaxCordonedWorkers
 	// limits the number of cordoned worker names.
 	MaxEndedJobs, MaxLiveJobs, MaxCordonedWorkers int
@@ -96,9 +96,9 @@ type Config struct {
 	PlanningWorkerName string
 	// SingleWorker means that the cluster never has a second worker.
 	SingleWorker bool
-	// MaxBuiltinStageLeases limits the leases of a stage that runs no program or function; 0 means no limit. It is
+	// MaxLeasesWithoutUserCode limits the leases of a stage that runs no program or function; 0 means no limit. It is
 	// meant for an in-process worker that has more slots than cores.
-	MaxBuiltinStageLeases int
+	MaxLeasesWithoutUserCode int
 }
 
 // DefaultConfig returns the documented defaults.
@@ -106,28 +106,28 @@ func DefaultConfig() Config {
 	return Config{
 		Fleet: workers.Config{
 			LeaseDuration: 10 * time.Second, HeartbeatInterval: time.Second, ReconnectTimeout: 30 * time.Second,
-			MaxWorkers: 10_000, MaxSlotsPerWorker: 4_096, MaxCreditPerWorker: 1 << 18,
+			MaxWorkers: 10_000, MaxSlotsPerWorker: 4_096, MaxLeaseCreditPerWorker: 1 << 18,
 		},
 		BatchSizing: batching.Config{
 			TargetDuration: time.Second, MinDuration: 40 * time.Millisecond,
 			InitialMaxBytes: 8 << 20, InitialMinBytes: 256 << 10, MaxBytes: 64 << 20, MaxExchangeBatchBytes: 128 << 20,
-			ShuffleBlockBytes: 256 << 10, MaxMergeFanIn: 128, MinBlocksSavedByMerge: 32,
-			InitialMaxRecords: 10_000, InitialMinRecords: 1, MaxRecords: 8_000_000, MaxFiles: 2048,
+			ShuffleBlockBytes: 256 << 10, MaxMergeFanIn: 128, MinShuffleBlocksSavedByMerge: 32,
+			InitialMaxRecords: 10_000, InitialMinRecords: 1, MaxRecords: 8_000_000, MaxFilesPerBatch: 2048,
 		},
 
-		FailoverGrace: 10 * time.Second, SuspensionThreshold: 200 * time.Millisecond,
-		BackoffMin: 100 * time.Millisecond, BackoffMax: 30 * time.Second, RecallQueuedAfter: 20 * time.Millisecond,
+		FailoverGrace: 10 * time.Second, LeaderFreezeThreshold: 200 * time.Millisecond,
+		BackoffMin: 100 * time.Millisecond, BackoffMax: 30 * time.Second, RecallQueuedLeaseAfter: 20 * time.Millisecond,
 		MaxConsecutiveLosses: 10, NoProgressTimeout: time.Minute, SpeculationFactor: 1.5,
-		IdenticalFailureLimit: 4, MaxBreakerCooldown: time.Minute,
+		BreakerFailureThreshold: 4, MaxBreakerCooldown: time.Minute,
 		PreemptAfter: 30 * time.Second, PlanTimeout: 10 * time.Minute,
 
-		LargeStageBytes: 4 << 20, MergeFanIn: 64, MinMergeBytes: 8 << 20,
+		MinMultiSlotStageBytes: 4 << 20, MergeFanIn: 64, MinMergeBytes: 8 << 20,
 		MaxInlineResultBytes: 16 << 10, MaxInlineLeaseBytes: 8 << 20, MaxOutputsReadPerStage: 500_000,
-		MaxUnreadBytes: 1 << 30, MaxUnreadOutputs: 2_000,
+		MaxUnreadResultBytes: 1 << 30, MaxUnreadResultOutputs: 2_000,
 
 		JobRetention: time.Hour, RetriableJobRetention: retries.Keep,
 		RetentionAfterRead: 15 * time.Minute, MaxRetentionExtension: 24 * time.Hour,
-		KeyRetention: 30 * 24 * time.Hour, TemporaryKeyRetention: 10 * time.Minute,
+		SubmissionKeyRetention: 30 * 24 * time.Hour, TemporaryKeyRetention: 10 * time.Minute,
 
 		MaxEndedJobs: 1_000, MaxLiveJobs: 20_000, MaxCordonedWorkers: 100_000, MaxSubmissionKeys: 200_000,
 		MaxJobMemoryBytes: 256 << 20, UnschedulableTimeout: 24 * time.Hour, UploadIdleTimeout: 10 * time.Minute,

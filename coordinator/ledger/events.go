@@ -33,7 +33,7 @@ type (
 		// Uploads is the encoded list of files that the client will upload, if any. The job gets no
 		// lease until they have arrived.
 		Uploads []byte
-		// RetryFirst is set if an unfinished earlier job should be continued first (see State.FindJobToContinue). It is
+		// RetryFirst is set if an unfinished earlier job should be continued first (see State.FindResumableJobForBookmark). It is
 		// the request to retry that job.
 		RetryFirst *JobRetried
 	}

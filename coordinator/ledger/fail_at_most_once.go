@@ -26,7 +26,7 @@ func (s *stage) isAtMostOnce() bool {
 
 // runsUserCode reports whether the stage's batches run a program or a function.
 func (s *stage) runsUserCode() bool {
-	return s.runsSteps() && model.RunsUserCode(s.plan)
+	return s.runsPlanSteps() && model.RunsUserCode(s.plan)
 }
 
 // isAtMostOnce reports whether the batch may be started only once.
@@ -55,17 +55,17 @@ func (l *Ledger) logAtMostOnceStart(lease *lease) {
 	})
 }
 
-// inheritLoggedStarts collects the attempts of a job whose start an earlier leader has logged.
-func (l *Ledger) inheritLoggedStarts(job *job) {
+// inheritAtMostOnceAttempts collects the attempts of a job whose start an earlier leader has logged.
+func (l *Ledger) inheritAtMostOnceAttempts(job *job) {
 	for _, stage := range job.openStages {
-		for _, span := range stage.durable.AtMostOnceStarts.List {
-			l.inheritedStarts = append(l.inheritedStarts, span.Value)
+		for _, span := range stage.durable.StartedAtMostOnceBatches.List {
+			l.inheritedAtMostOnceAttempts = append(l.inheritedAtMostOnceAttempts, span.Value)
 		}
 	}
 }
 
-// isStartUnreported reports whether this leader has seen neither a lease nor an outcome for an inherited start.
-func (l *Ledger) isStartUnreported(start *facts.RangeStarted) bool {
+// isInheritedAttemptUnreported reports whether this leader has seen neither a lease nor an outcome for an inherited start.
+func (l *Ledger) isInheritedAttemptUnreported(start *facts.RangeStarted) bool {
 	r := model.RangeFromProto(start.Range)
 	if l.liveJobs[r.Job] == nil {
 		return false
@@ -74,14 +74,14 @@ func (l *Ledger) isStartUnreported(start *facts.RangeStarted) bool {
 	if stage == nil || l.leasesByFence[model.FenceFromProto(start.Fence)] != nil {
 		return false
 	}
-	span := stage.durable.AtMostOnceStarts.FindExact(r.From, r.To)
+	span := stage.durable.StartedAtMostOnceBatches.FindExact(r.From, r.To)
 	return span != nil && span.Value == start
 }
 
-// reconcileInheritedStarts compares the inherited starts of a worker that has just attached with what it reports.
-func (l *Ledger) reconcileInheritedStarts(worker *workers.Worker, e WorkerAttached) {
-	for _, start := range l.inheritedStarts {
-		if model.WorkerID(start.Worker) != worker.ID || !l.isStartUnreported(start) {
+// reconcileAtMostOnceAttempts compares the inherited starts of a worker that has just attached with what it reports.
+func (l *Ledger) reconcileAtMostOnceAttempts(worker *workers.Worker, e WorkerAttached) {
+	for _, start := range l.inheritedAtMostOnceAttempts {
+		if model.WorkerID(start.Worker) != worker.ID || !l.isInheritedAttemptUnreported(start) {
 			continue
 		}
 
@@ -102,11 +102,11 @@ func (l *Ledger) reconcileInheritedStarts(worker *workers.Worker, e WorkerAttach
 	}
 }
 
-// interruptUnreportedStarts handles the attempts whose start an earlier leader has logged, and that no worker has
+// failAttemptsLostInFailover handles the attempts whose start an earlier leader has logged, and that no worker has
 // reported since. It treats them as interrupted.
-func (l *Ledger) interruptUnreportedStarts() {
-	for _, start := range l.inheritedStarts {
-		if !l.isStartUnreported(start) {
+func (l *Ledger) failAttemptsLostInFailover() {
+	for _, start := range l.inheritedAtMostOnceAttempts {
+		if !l.isInheritedAttemptUnreported(start) {
 			continue
 		}
 		r := model.RangeFromProto(start.Range)
@@ -116,5 +116,5 @@ func (l *Ledger) interruptUnreportedStarts() {
 		l.interruptAtMostOnceBatch(batch, model.WorkerID(start.Worker), "worker "+start.Worker+" was lost with its coordinator")
 		l.requeueJob(stage.job)
 	}
-	l.inheritedStarts = nil
+	l.inheritedAtMostOnceAttempts = nil
 }

@@ -46,18 +46,18 @@ type attemptLimit struct {
 func (l *Ledger) attemptLimitFor(batch *batch) attemptLimit {
 	stage := batch.stage
 	stageLimit := stage.attemptsPerBatch()
-	batchLimit := max(stageLimit, batch.inheritedAttempts+min(stageLimit, freshAttemptsPerSplitPart))
+	batchLimit := max(stageLimit, batch.attemptsInheritedFromParent+min(stageLimit, freshAttemptsPerSplitPart))
 	startsStream := stage.role == rolePlanStream && !stage.job.PlanOnly
 	hasDefaultLimit := stage.job.Settings.MaxAttempts == 0
 
 	switch {
-	case stage.job.isMovingFiles():
+	case stage.job.isMovingOutputIntoPlace():
 		return attemptLimit{maxAttempts: max(stageLimit, minMoveFilesAttempts), retriesPermanentErrors: true}
 	case stage.commitsOutput():
 		return attemptLimit{maxAttempts: max(stageLimit, minCommitAttempts), retriesPermanentErrors: true}
 	case batch.kind == model.KindPlan && batch.lastErr.class == model.ClassKilledTime:
 		return attemptLimit{maxAttempts: maxTimedOutPlanAttempts}
-	case model.IsBadRecordSearch(batch.kind):
+	case model.IsBisectOrDeadLetterLease(batch.kind):
 		// Retry even if lastErr is permanent, because it comes from processing the batch and not from this search.
 		return attemptLimit{maxAttempts: stageLimit, retriesPermanentErrors: true}
 	case hasDefaultLimit && startsStream && batch.lastErr.class == model.ClassUnavailable:
@@ -81,5 +81,5 @@ func (l *Ledger) isOutOfAttempts(batch *batch) bool {
 // exceedsRetryBudget reports whether the job has exceeded its retry budget.
 func (j *job) exceedsRetryBudget() bool {
 	budget := j.Settings.Limits.GetRetryBudget()
-	return budget > 0 && uint64(j.RetriedAttempts-j.RetriesBeforeReopen) > budget
+	return budget > 0 && uint64(j.RetriedAttempts-j.RetriedAttemptsAtJobRetry) > budget
 }

@@ -28,12 +28,12 @@ import (
 
 // processesRecords reports whether the batch processes records that can be told apart by their positions.
 func (b *batch) processesRecords() bool {
-	return b.kind == model.KindProcess && b.stage.hasRecordLayout()
+	return b.kind == model.KindProcess && b.stage.hasRecordBasedPositions()
 }
 
 // needsWholeWorker reports whether the batch must run alone, or with all of a worker's slots.
 func (b *batch) needsWholeWorker() bool {
-	return b.needsIsolation || (b.slotPolicy == slotPolicyAllSlots && b.kind == model.KindProcess)
+	return b.needsCrashIsolation || (b.slotPolicy == slotPolicyAllSlots && b.kind == model.KindProcess)
 }
 
 // canBisect reports whether the batch may be bisected at all. If the user's code can see where batches begin and
@@ -46,10 +46,10 @@ func (b *batch) canBisect() bool {
 	return !model.HasIndivisibleBatches(stagePlan) && (!stagePlan.Cut.GetSeen() || b.stage.job.allowsBadRecords())
 }
 
-// canHalvePartitions reports whether the batch is a range of partitions that the ledger may cut in the middle.
-func (b *batch) canHalvePartitions() bool {
+// canHalvePartitionRange reports whether the batch is a range of partitions that the ledger may cut in the middle.
+func (b *batch) canHalvePartitionRange() bool {
 	stage := b.stage
-	if !stage.isPartitioned() || b.to-b.from == 1 {
+	if !stage.readsShufflePartitions() || b.to-b.from == 1 {
 		return false
 	}
 	return !model.HasIndivisibleBatches(stage.plan) && !stage.plan.Cut.GetSeen()
@@ -84,7 +84,7 @@ func (l *Ledger) handleBisectOutcome(batch *batch, outcome *workpb.Outcome) {
 
 	batch.isIndivisible = len(outcome.SplitPoints) == 0
 	if batch.isIndivisible {
-		l.applyVerdict(batch, l.buildFailedBatch(batch).DecideAfterFailedBisect())
+		l.applyFailureVerdict(batch, l.summarizeFailedBatch(batch).DecideAfterFailedBisect())
 	} else {
 		l.splitBatch(batch, outcome.SplitPoints)
 	}
@@ -96,7 +96,7 @@ func (l *Ledger) splitBatch(whole *batch, cuts []int64) {
 	stage := whole.stage
 	l.logFact(&facts.RangeSplit{Range: whole.inputRange().Proto(), SplitPoints: cuts})
 	// Leases for the parts depend on the split, so they must become void if a failover loses this fact.
-	stage.requiredFacts = l.state.FactCount
+	stage.factsRequiredByLeases = l.state.FactCount
 	whole.setPhase(batchDropped)
 
 	// The parts are retried after a backoff only if the failure may go away with time.
@@ -107,14 +107,14 @@ func (l *Ledger) splitBatch(whole *batch, cuts []int64) {
 	for _, to := range append(slices.Clone(cuts), int64(whole.to)) {
 		part := l.addBatch(stage, from, model.Position(to))
 		part.attemptsUsed = whole.attemptsUsed
-		part.inheritedAttempts = whole.attemptsUsed
+		part.attemptsInheritedFromParent = whole.attemptsUsed
 		part.firstFailedAt = whole.firstFailedAt
 		part.lastErr = whole.lastErr
 		part.splitFromBatchNumber = whole.rootBatchNumber()
 		part.slotPolicy = whole.slotPolicy
-		part.needsIsolation = whole.needsIsolation
+		part.needsCrashIsolation = whole.needsCrashIsolation
 		part.consecutiveLosses = whole.consecutiveLosses
-		part.blamedFailure = whole.blamedFailure
+		part.failuresBlamedOnHosts = whole.failuresBlamedOnHosts
 
 		// A part may fit on a worker where the whole batch did not.
 		part.ineligibilities = slices.DeleteFunc(slices.Clone(whole.ineligibilities), func(entry ineligibility) bool {
@@ -136,40 +136,40 @@ func (l *Ledger) splitBatch(whole *batch, cuts []int64) {
 }
 
 // parkBatch makes a batch wait for the outcomes of the stage's other batches. The batch enters the given phase, which
-// must be batchParked or batchSuspect.
+// must be batchParked or batchOutageSuspect.
 func (l *Ledger) parkBatch(batch *batch, phase batchPhase) {
 	batch.setPhase(phase)
-	l.resolveSuspectBatches(batch.stage)
+	l.resolveOutageSuspectBatches(batch.stage)
 }
 
-// retrySuspectBatches gives each suspect another attempt. It is called after a batch has succeeded, which shows that
+// retryOutageSuspectBatches gives each suspect another attempt. It is called after a batch has succeeded, which shows that
 // any outage is over.
-func (l *Ledger) retrySuspectBatches(stage *stage) {
-	if !stage.mayHaveSuspectBatches {
+func (l *Ledger) retryOutageSuspectBatches(stage *stage) {
+	if !stage.mayHaveOutageSuspectBatches {
 		return
 	}
-	stage.mayHaveSuspectBatches = false
+	stage.mayHaveOutageSuspectBatches = false
 	for _, span := range stage.batches.List {
-		if batch := span.Value; batch.phase == batchSuspect {
+		if batch := span.Value; batch.phase == batchOutageSuspect {
 			l.makeBatchReady(batch)
 		}
 	}
 	l.recheckStageEligibility(stage)
 }
 
-// resolveSuspectBatches treats the suspects as bad data once no other batch can run. If no batch of the stage has ever
+// resolveOutageSuspectBatches treats the suspects as bad data once no other batch can run. If no batch of the stage has ever
 // succeeded, it fails the job instead.
-func (l *Ledger) resolveSuspectBatches(current *stage) {
+func (l *Ledger) resolveOutageSuspectBatches(current *stage) {
 	mayRuleOutOutage := func(other *stage) bool {
-		return (other == current || current.inPipeline()) && l.mayStillSucceed(other)
+		return (other == current || current.inPipeline()) && l.hasRunningOrRunnableBatch(other)
 	}
-	if !current.mayHaveSuspectBatches || slices.ContainsFunc(current.job.openStages, mayRuleOutOutage) {
+	if !current.mayHaveOutageSuspectBatches || slices.ContainsFunc(current.job.openStages, mayRuleOutOutage) {
 		return
 	}
 
 	for _, span := range slices.Clone(current.batches.List) {
 		batch := span.Value
-		if batch.phase != batchSuspect {
+		if batch.phase != batchOutageSuspect {
 			continue
 		}
 
@@ -178,19 +178,19 @@ func (l *Ledger) resolveSuspectBatches(current *stage) {
 			l.failJobWithNote(batch, note.NoBatchSucceeded.New())
 			return
 		}
-		l.applyVerdict(batch, l.buildFailedBatch(batch).DecideForBadData())
+		l.applyFailureVerdict(batch, l.summarizeFailedBatch(batch).DecideForBadData())
 		if current.job.Phase.HasEnded() {
 			return
 		}
 	}
 }
 
-// mayStillSucceed reports whether the stage may still have a success before its suspects are resolved, because another
+// hasRunningOrRunnableBatch reports whether the stage may still have a success before its suspects are resolved, because another
 // batch is running or can run.
-func (l *Ledger) mayStillSucceed(stage *stage) bool {
+func (l *Ledger) hasRunningOrRunnableBatch(stage *stage) bool {
 	willRun := func(span batching.Span[*batch]) bool {
 		batch := span.Value
-		if batch.awaitsOtherBatches() {
+		if batch.awaitsOtherBatchOutcomes() {
 			return false
 		}
 		return batch.phase == batchLeased || l.inLeasableRange(batch)
@@ -202,9 +202,9 @@ func (l *Ledger) mayStillSucceed(stage *stage) bool {
 // unlimitedBadRecords stands for no limit on bad records. It is used until a percentage limit can be applied.
 const unlimitedBadRecords = math.MaxInt64
 
-// minBadRecordCutoff is the number of bad records that a job with a percentage limit may always have before all its
+// minBadRecordSearchLimit is the number of bad records that a job with a percentage limit may always have before all its
 // input is read.
-const minBadRecordCutoff = 1000
+const minBadRecordSearchLimit = 1000
 
 // allowsBadRecords reports whether the job may skip bad records and keep them as dead letters.
 func (j *job) allowsBadRecords() bool { return !j.BadRecordLimit().None() }
@@ -222,7 +222,7 @@ func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 		return unlimitedBadRecords
 	}
 	// For this kind of stage, the percentage refers to the stage's own records, not to the job's input.
-	if s.isCutByUpstreamRecords() {
+	if s.readsUpstreamRecords() {
 		return s.badRecordsInOtherStages() + s.pipelineBadRecordAllowance()
 	}
 
@@ -230,7 +230,7 @@ func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 	var skippedDownstream int64
 	for n, durable := range job.Stages {
 		if model.ReadsUpstreamRecords(job.StagePlan(n)) {
-			skippedDownstream += durable.AllRoundTotals().Counters.GetRecordsSkipped()
+			skippedDownstream += durable.CumulativeTotals().Counters.GetRecordsSkipped()
 		}
 	}
 
@@ -238,7 +238,7 @@ func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 	finishesRange := outcome.GetKind() == model.KindProcess || outcome.GetKind() == model.KindDeadLetter
 	for n, durable := range job.ScanStages() {
 		done := durable.DoneRanges.PositionCount
-		recordsIn := durable.AllRoundTotals().Counters.GetRecordsIn()
+		recordsIn := durable.CumulativeTotals().Counters.GetRecordsIn()
 		recordsOut := durable.Counters.GetRecordsOut()
 		includesOutcome := finishesRange && n == int(outcome.GetRange().GetStage())
 		if includesOutcome {
@@ -252,7 +252,7 @@ func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 		switch {
 		case isStream && includesOutcome:
 			// A stream's input never ends, so apply the percentage to the records read so far.
-			return max(limit.Of(float64(recordsIn)), minBadRecordCutoff)
+			return max(limit.Of(float64(recordsIn)), minBadRecordSearchLimit)
 		case isStream || done < durable.PositionCount:
 			return unlimitedBadRecords
 		case scan.PrefixLimit != nil && recordsOut >= scan.GetPrefixLimit():
@@ -267,18 +267,18 @@ func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 	return limit.Of(float64(totalRecords)) + uint64(skippedDownstream)
 }
 
-// badRecordCutoff returns the number of bad records at which a job with a percentage limit stops searching for more bad
+// badRecordSearchLimit returns the number of bad records at which a job with a percentage limit stops searching for more bad
 // records. This cutoff is twice what the percentage allows for the estimated size of the input. Each search costs
 // several attempts, so without the cutoff, a stage that fails on most records would take days to reach the end of
 // its input.
-func (s *stage) badRecordCutoff() uint64 {
+func (s *stage) badRecordSearchLimit() uint64 {
 	job := s.job
 	limit := job.BadRecordLimit()
 	if limit.Share == 0 || job.Plan == nil {
 		return unlimitedBadRecords
 	}
-	if s.isCutByUpstreamRecords() {
-		return s.badRecordsInOtherStages() + max(limit.Of(2*job.ExpectedPositionCount(s.index)), minBadRecordCutoff)
+	if s.readsUpstreamRecords() {
+		return s.badRecordsInOtherStages() + max(limit.Of(2*job.ExpectedPositionCount(s.index)), minBadRecordSearchLimit)
 	}
 
 	// Extrapolate the total number of records from the fraction of the input that has been read.
@@ -288,21 +288,21 @@ func (s *stage) badRecordCutoff() uint64 {
 			return unlimitedBadRecords
 		}
 		weight := float64(max(durable.ProgressWeight, 1))
-		recordsRead += float64(durable.AllRoundTotals().Counters.GetRecordsIn())
+		recordsRead += float64(durable.CumulativeTotals().Counters.GetRecordsIn())
 		totalWeight += weight
 		weightRead += weight * float64(durable.DoneRanges.PositionCount) / float64(max(durable.PositionCount, 1))
 	}
 	if weightRead == 0 {
 		return unlimitedBadRecords
 	}
-	return max(limit.Of(2*recordsRead*totalWeight/weightRead), minBadRecordCutoff)
+	return max(limit.Of(2*recordsRead*totalWeight/weightRead), minBadRecordSearchLimit)
 }
 
 // badRecordCount is the number of dead-lettered records that count against the job's limit.
 func (j *job) badRecordCount() int64 {
 	n := j.BadRecordCount()
 	for _, durable := range j.Stages {
-		n -= durable.ExemptBadRecords
+		n -= durable.BadRecordsExemptFromLimit
 	}
 	return n
 }

@@ -17,8 +17,8 @@ import (
 // therefore tracks where each stage has failed and succeeded, and gives each worker a penalty for a batch. This file
 // applies those penalties to the fleet and the pools:
 //
-//  1. recordFailureBlame and updateBlameOnSuccess report each outcome to the stage's blame.HostTracker.
-//  2. checkBetterWorker withholds a batch from a worker if one with a lower penalty is worth waiting for.
+//  1. recordFailureBlame and updateHostBlameOnSuccess report each outcome to the stage's blame.HostFailureTracker.
+//  2. checkForPreferredWorker withholds a batch from a worker if one with a lower penalty is worth waiting for.
 //  3. retryOnOtherHost gives an item that has failed on only one host an extra attempt elsewhere.
 //
 // The wait in step 2 needs no timer, because each heartbeat offers work to its worker. Missing files
@@ -28,8 +28,8 @@ import (
 // The policy is stated in docs/reference/failures.md, and each of its sentences has a script in testdata whose name
 // begins with "policy".
 
-func blameLocation(worker *workers.Worker) blame.Location {
-	return blame.Location{Worker: worker.ID, Host: worker.Host}
+func blameLocation(worker *workers.Worker) blame.WorkerLocation {
+	return blame.WorkerLocation{Worker: worker.ID, Host: worker.Host}
 }
 
 // recordFailureBlame records a failed attempt that the worker or its host may have caused.
@@ -39,37 +39,37 @@ func (l *Ledger) recordFailureBlame(batch *batch, worker *workers.Worker, attemp
 	if isSharedDiskFull(attemptErr.failure) {
 		return
 	}
-	l.jobsWithFailures[stage.job.ID] = true
+	l.jobsWithFailedAttempts[stage.job.ID] = true
 	l.recordIneligibility(batch, worker, attemptErr)
 
 	// Don't blame the host for a lack of memory while the next attempt can get more, which usually helps.
 	canGetMoreMemory := attemptErr.class == model.ClassKilledMemory && batch.slotPolicy != slotPolicyAllSlots
-	if policy.HostBlameReason == "" || canGetMoreMemory {
+	if policy.ReasonToAvoidHost == "" || canGetMoreMemory {
 		return
 	}
 	if attemptErr.class == model.ClassKilledMemory && batch.kind == model.KindProcess {
-		batch.outOfMemoryAtBytes = max(batch.outOfMemoryAtBytes, l.wholeWorkerMemoryBytes(batch, worker))
+		batch.largestInsufficientMemoryBytes = max(batch.largestInsufficientMemoryBytes, l.wholeWorkerMemoryBytes(batch, worker))
 	}
-	l.markBadHost(stage.job, worker, policy.HostBlameReason)
+	l.markBadHost(stage.job, worker, policy.ReasonToAvoidHost)
 	if model.IsWorkerSpecificFailure(attemptErr.class) {
 		return
 	}
 
 	// A full disk says nothing about the input, so it neither reproduces another failure nor is reproduced by one.
 	diskFull := attemptErr.class == model.ClassDiskFull
-	if diskFull && batch.blamedFailure != nil && !batch.failedOnlyOnFullDisks {
+	if diskFull && batch.failuresBlamedOnHosts != nil && !batch.failedOnlyOnFullDisks {
 		return
 	}
 	if !diskFull && batch.failedOnlyOnFullDisks {
-		batch.blamedFailure = nil
+		batch.failuresBlamedOnHosts = nil
 	}
 	batch.failedOnlyOnFullDisks = diskFull
-	batch.blamedFailure = l.blameHost(stage, worker, batch.blamedFailure)
+	batch.failuresBlamedOnHosts = l.recordFailureAgainstHost(stage, worker, batch.failuresBlamedOnHosts)
 }
 
-// blameHost records a failure in the stage's blame.HostTracker. If that excludes the host, it recalls the leases that
+// recordFailureAgainstHost records a failure in the stage's blame.HostFailureTracker. If that excludes the host, it recalls the leases that
 // are queued there and now belong elsewhere.
-func (l *Ledger) blameHost(stage *stage, worker *workers.Worker, earlier *blame.BatchFailures) *blame.BatchFailures {
+func (l *Ledger) recordFailureAgainstHost(stage *stage, worker *workers.Worker, earlier *blame.BatchFailures) *blame.BatchFailures {
 	wasExcluded := stage.hostBlame.IsHostExcluded(worker.Host)
 	failure := stage.hostBlame.RecordFailure(l.now, blameLocation(worker), earlier)
 	if wasExcluded || !stage.hostBlame.IsHostExcluded(worker.Host) {
@@ -77,30 +77,30 @@ func (l *Ledger) blameHost(stage *stage, worker *workers.Worker, earlier *blame.
 	}
 	for _, lease := range stage.activeLeases() {
 		isQueuedThere := lease.worker.Host == worker.Host && lease.worker.IsAttached && l.mayRecallLease(lease)
-		if isQueuedThere && l.checkBetterWorker(lease.batch, lease.worker).Kind != placement.OK {
+		if isQueuedThere && l.checkForPreferredWorker(lease.batch, lease.worker).Kind != placement.OK {
 			l.recallLease(lease, "another host is tried first")
 		}
 	}
 	return failure
 }
 
-// updateBlameOnSuccess credits a finished batch to its worker and host. The lease is nil if it has ended.
-func (l *Ledger) updateBlameOnSuccess(stage *stage, lease *lease, worker *workers.Worker, outcome *workpb.Outcome) {
+// updateHostBlameOnSuccess credits a finished batch to its worker and host. The lease is nil if it has ended.
+func (l *Ledger) updateHostBlameOnSuccess(stage *stage, lease *lease, worker *workers.Worker, outcome *workpb.Outcome) {
 	skipped := outcome.Counters.GetRecordsSkipped()
 	if worker.Host != "" && slices.ContainsFunc(outcome.Failure.GetBadRecords(), (*pb.BadRecord).GetFailedInvocation) {
 		outcome.Failure = l.annotateWithHost(outcome.Failure, worker)
 		// A batch that has skipped all its invocations is no success.
 		if skipped >= outcome.Counters.GetRecordsIn() {
-			l.jobsWithFailures[stage.job.ID] = true
+			l.jobsWithFailedAttempts[stage.job.ID] = true
 			if lease != nil {
-				l.blameHost(stage, worker, lease.batch.blamedFailure)
+				l.recordFailureAgainstHost(stage, worker, lease.batch.failuresBlamedOnHosts)
 			}
 			return
 		}
 	}
 
 	// A batch whose outputs all exist has started no program.
-	if stage.plan.GetInvocations() != nil && stage.callPlan() != nil && outcome.Counters.GetRecordsIn() == 0 {
+	if stage.plan.GetInvocations() != nil && stage.userCallTraits() != nil && outcome.Counters.GetRecordsIn() == 0 {
 		return
 	}
 
@@ -117,7 +117,7 @@ func (l *Ledger) JobsExcludingHost(host string) (jobs []model.JobID) {
 	excludes := func(stage *stage) bool {
 		return stage.hostBlame.IsHostExcluded(host) && l.hasAlternativeHost(&batch{stage: stage, kind: stage.batchKind()}, host)
 	}
-	for id := range l.jobsWithFailures {
+	for id := range l.jobsWithFailedAttempts {
 		if slices.ContainsFunc(l.liveJobs[id].openStages, excludes) {
 			jobs = append(jobs, id)
 		}
@@ -126,29 +126,29 @@ func (l *Ledger) JobsExcludingHost(host string) (jobs []model.JobID) {
 	return jobs
 }
 
-// penaltyOnWorker returns the reasons for a batch to avoid a worker.
-func (l *Ledger) penaltyOnWorker(batch *batch, worker *workers.Worker) (penalty blame.Penalty) {
+// placementPenalty returns the reasons for a batch to avoid a worker.
+func (l *Ledger) placementPenalty(batch *batch, worker *workers.Worker) (penalty blame.PlacementPenalty) {
 	if worker.IsDiskFull {
 		penalty = blame.DiskFull
 	}
 	// The search for a bad record is new work until it fails itself. If it counted as a retry, saving a dead letter
 	// could wait for hours behind the items of another host.
-	failure := batch.blamedFailure
-	if model.IsBadRecordSearch(batch.kind) && batch.attemptsUsed == 0 {
+	failure := batch.failuresBlamedOnHosts
+	if model.IsBisectOrDeadLetterLease(batch.kind) && batch.attemptsUsed == 0 {
 		failure = nil
 	}
-	return penalty | batch.stage.hostBlame.Penalty(l.now, blameLocation(worker), failure)
+	return penalty | batch.stage.hostBlame.PlacementPenalty(l.now, blameLocation(worker), failure)
 }
 
-// checkBetterWorker returns why a batch waits for a worker with more memory or a lower penalty than this one, or
+// checkForPreferredWorker returns why a batch waits for a worker with more memory or a lower penalty than this one, or
 // placement.OK.
-func (l *Ledger) checkBetterWorker(batch *batch, worker *workers.Worker) placement.Reason {
+func (l *Ledger) checkForPreferredWorker(batch *batch, worker *workers.Worker) placement.Reason {
 	needsLarger := l.awaitsLargerWorker(batch)
 	if needsLarger && !l.hasClearlyMoreMemory(batch, worker) {
 		return placement.Reason{Kind: placement.AwaitsLargerWorker}
 	}
 
-	penalty := l.penaltyOnWorker(batch, worker)
+	penalty := l.placementPenalty(batch, worker)
 	if penalty == 0 {
 		return placement.Reason{}
 	}
@@ -163,10 +163,10 @@ func (l *Ledger) checkBetterWorker(batch *batch, worker *workers.Worker) placeme
 		if worker.IsDiskFull && !other.IsDiskFull {
 			return true
 		}
-		return l.penaltyOnWorker(batch, other) < penalty && l.isWorthWaitingFor(batch, other)
+		return l.placementPenalty(batch, other) < penalty && l.isWorkerWorthWaitingFor(batch, other)
 	}
 	isHostPenalized := penalty&(blame.FailedOnSameHost|blame.ExcludedHost) != 0
-	shouldWait := l.hasEligibleWorker(batch, isBetter) || (isHostPenalized && l.awaitsHostFromPool(batch, worker.Host))
+	shouldWait := l.hasEligibleWorker(batch, isBetter) || (isHostPenalized && l.awaitsOtherHostFromPool(batch, worker.Host))
 	if !shouldWait {
 		return placement.Reason{}
 	}
@@ -183,8 +183,8 @@ func (l *Ledger) checkBetterWorker(batch *batch, worker *workers.Worker) placeme
 	return placement.Reason{Kind: placement.HostAvoided, Detail: worker.Host}
 }
 
-// isWorthWaitingFor reports whether a worker has capacity for a batch, or can be expected to have it later.
-func (l *Ledger) isWorthWaitingFor(batch *batch, worker *workers.Worker) bool {
+// isWorkerWorthWaitingFor reports whether a worker has capacity for a batch, or can be expected to have it later.
+func (l *Ledger) isWorkerWorthWaitingFor(batch *batch, worker *workers.Worker) bool {
 	if l.checkWorkerTimeLeft(batch, worker).Kind != placement.OK {
 		return false
 	}
@@ -199,7 +199,7 @@ func (l *Ledger) isWorthWaitingFor(batch *batch, worker *workers.Worker) bool {
 		isWorking = slices.ContainsFunc(leases, func(lease *lease) bool { return !lease.batch.stage.isUnbounded() })
 	}
 
-	if batch.stage.hostBlame.ShouldWaitForBusyHost(l.now, worker.Host, isWorking, batch.blamedFailure) {
+	if batch.stage.hostBlame.ShouldWaitForBusyHost(l.now, worker.Host, isWorking, batch.failuresBlamedOnHosts) {
 		return true
 	}
 	return worker.FreeSlots() > 0 && l.checkWorkerLoad(batch, worker).Kind == placement.OK
@@ -210,7 +210,7 @@ func (l *Ledger) isWorthWaitingFor(batch *batch, worker *workers.Worker) bool {
 func (l *Ledger) hasEligibleWorker(batch *batch, accept func(*workers.Worker) bool) bool {
 	stage := batch.stage
 	qualifies := func(worker *workers.Worker) bool {
-		if l.isStartingHost(worker) {
+		if l.isSSHWorkerStillStarting(worker) {
 			return !stage.group.isForPlanningWorker
 		}
 		isEligible := worker.IsReady() && accept(worker) && l.checkEligibility(batch, worker).Kind == placement.OK
@@ -227,14 +227,14 @@ func (l *Ledger) hasEligibleWorker(batch *batch, accept func(*workers.Worker) bo
 	return l.fleet.AnyWorker(qualifies)
 }
 
-// isStartingHost reports whether a worker belongs to a host of `run --ssh`, and has never attached.
-func (l *Ledger) isStartingHost(worker *workers.Worker) bool {
+// isSSHWorkerStillStarting reports whether a worker belongs to a host of `run --ssh`, and has never attached.
+func (l *Ledger) isSSHWorkerStillStarting(worker *workers.Worker) bool {
 	return l.cfg.PlanningWorkerName != "" && worker.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
 }
 
-// awaitsHostFromPool reports whether a batch waits for a pool to bring another host than this one.
-func (l *Ledger) awaitsHostFromPool(batch *batch, host string) bool {
-	if !batch.stage.hostBlame.MayWaitForPool(l.now, batch.blamedFailure) {
+// awaitsOtherHostFromPool reports whether a batch waits for a pool to bring another host than this one.
+func (l *Ledger) awaitsOtherHostFromPool(batch *batch, host string) bool {
+	if !batch.stage.hostBlame.MayWaitForPoolToAddHost(l.now, batch.failuresBlamedOnHosts) {
 		return false
 	}
 	return slices.ContainsFunc(l.pools, func(p *pool) bool {
@@ -254,12 +254,12 @@ func (l *Ledger) hasAlternativeHost(batch *batch, host string) bool {
 		isWorse := batch.stage.hostBlame.IsHostExcluded(worker.Host) && !batch.stage.hostBlame.IsHostExcluded(host)
 		return worker.Host != host && !worker.IsDiskFull && !isWorse
 	}
-	return l.hasEligibleWorker(batch, isElsewhere) || l.awaitsHostFromPool(batch, host)
+	return l.hasEligibleWorker(batch, isElsewhere) || l.awaitsOtherHostFromPool(batch, host)
 }
 
 // awaitsSecondHost reports whether only one host has seen a batch fail, and another one can try it.
 func (l *Ledger) awaitsSecondHost(batch *batch) bool {
-	at, isOnly := batch.blamedFailure.SoleFailureLocation()
+	at, isOnly := batch.failuresBlamedOnHosts.SoleFailureLocation()
 	return isOnly && l.hasAlternativeHost(batch, at.Host)
 }
 
@@ -271,8 +271,8 @@ func (b *batch) mayGetExtraAttempt() bool {
 // canRetryOnOtherHost reports whether an item of the batch that fails on this worker gets an extra attempt on another
 // host.
 func (l *Ledger) canRetryOnOtherHost(batch *batch, worker *workers.Worker) bool {
-	at, isOnly := batch.blamedFailure.SoleFailureLocation()
-	failedOnlyHere := batch.blamedFailure == nil || batch.failedOnlyOnFullDisks || (isOnly && at.Host == worker.Host)
+	at, isOnly := batch.failuresBlamedOnHosts.SoleFailureLocation()
+	failedOnlyHere := batch.failuresBlamedOnHosts == nil || batch.failedOnlyOnFullDisks || (isOnly && at.Host == worker.Host)
 	return batch.mayGetExtraAttempt() && failedOnlyHere && l.hasAlternativeHost(batch, worker.Host)
 }
 

@@ -20,16 +20,16 @@ import (
 // opens. It then allows one trial batch after each cooldown, and failures use no attempts. The cooldown doubles after
 // each failed trial, and a success closes the breaker.
 type circuitBreaker struct {
-	errorFingerprint string                   // the error that the failures have in common
-	errorMessage     string                   // the message of the failure that opened the breaker
-	failedRanges     batching.Spans[struct{}] // the ranges that have failed with this error since the last success
-	failedTrials     int                      // the number of failed trials
-	cooldown         time.Duration
-	nextTrialAt      model.Time // the time of the next trial; 0 while the breaker is closed
-	trialStartedAt   model.Time // when the last trial started
-	// trialRootBatch is the number of the original batch from which the last trial came. It is reset to 0 once the
+	errorFingerprint   string                   // the error that the failures have in common
+	errorMessage       string                   // the message of the failure that opened the breaker
+	failedRanges       batching.Spans[struct{}] // the ranges that have failed with this error since the last success
+	failedTrialBatches int                      // the number of failed trials
+	cooldown           time.Duration
+	nextTrialAt        model.Time // the time of the next trial; 0 while the breaker is closed
+	trialStartedAt     model.Time // when the last trial started
+	// lastTrialRootBatchNumber is the number of the original batch from which the last trial came. It is reset to 0 once the
 	// trial's failure is counted.
-	trialRootBatch uint32
+	lastTrialRootBatchNumber uint32
 	// isDisabled is set once the longest cooldown has passed. Failures are then handled as if there were no breaker.
 	isDisabled bool
 }
@@ -44,7 +44,7 @@ const maxTrialsWithoutSuccess = 1
 func (l *Ledger) recordBreakerFailure(batch *batch, failure *pb.Failure) {
 	stage := batch.stage
 	breaker := &stage.breaker
-	breaker.trialRootBatch = 0
+	breaker.lastTrialRootBatchNumber = 0
 
 	switch {
 	case breaker.isClosed():
@@ -52,7 +52,7 @@ func (l *Ledger) recordBreakerFailure(batch *batch, failure *pb.Failure) {
 			return
 		}
 		breaker.addFailedRange(batch.from, batch.to, protocol.Fingerprint(failure))
-		if len(breaker.failedRanges.List) < max(l.cfg.IdenticalFailureLimit, stage.leaseCount) {
+		if len(breaker.failedRanges.List) < max(l.cfg.BreakerFailureThreshold, stage.leaseCount) {
 			return
 		}
 		breaker.cooldown = l.cfg.BackoffMin
@@ -60,7 +60,7 @@ func (l *Ledger) recordBreakerFailure(batch *batch, failure *pb.Failure) {
 	case l.now < breaker.nextTrialAt:
 		// This was no trial: the attempt started before the breaker opened.
 		return
-	case breaker.failedTrials >= maxTrialsWithoutSuccess && stage.hasNoSuccessThisRun() && !l.awaitsSecondHost(batch):
+	case breaker.failedTrialBatches >= maxTrialsWithoutSuccess && stage.hasNoSuccessThisRun() && !l.awaitsSecondHost(batch):
 		l.failJobWithNote(batch, note.NoBatchSucceeded.New("detail", ", and all failed with the same error"))
 		return
 	case breaker.cooldown >= l.cfg.MaxBreakerCooldown && stage.freePositions.PositionCount == 0:
@@ -69,12 +69,12 @@ func (l *Ledger) recordBreakerFailure(batch *batch, failure *pb.Failure) {
 		breaker.nextTrialAt = 0
 		return
 	default:
-		breaker.failedTrials++
+		breaker.failedTrialBatches++
 		breaker.cooldown = min(2*breaker.cooldown, l.cfg.MaxBreakerCooldown)
 	}
 
 	breaker.nextTrialAt = l.now.Add(breaker.cooldown)
-	l.setJobTimer(stage.job, breaker.nextTrialAt, l.recheckJob)
+	l.setJobTimer(stage.job, breaker.nextTrialAt, l.failOrRequeueJob)
 }
 
 // addFailedRange counts a range that has failed. If its error differs from the earlier errors, the count starts over.
@@ -93,12 +93,12 @@ func (l *Ledger) isBlockedByBreaker(stage *stage) bool {
 	if b.isClosed() {
 		return false
 	}
-	trialRuns := stage.leaseCount > len(stage.duplicateLeases) && l.now < b.trialStartedAt.Add(l.cfg.NoProgressTimeout)
+	trialRuns := stage.leaseCount > len(stage.speculatedLeases) && l.now < b.trialStartedAt.Add(l.cfg.NoProgressTimeout)
 	return l.now < b.nextTrialAt || trialRuns
 }
 
 // pickBreakerTrialBatch returns the batch that best tests whether an outage is over: a new batch, or else the batch
-// with the fewest failures. If every batch may contain a bad record (see mayHaveOnlyBadBatches), it prefers the halves
+// with the fewest failures. If every batch may contain a bad record (see mayHaveBadDataInEveryBatch), it prefers the halves
 // of the last trial batch.
 func (l *Ledger) pickBreakerTrialBatch(stage *stage, worker *workers.Worker) (best *batch) {
 	canPlace := func(batch *batch) bool {
@@ -106,7 +106,7 @@ func (l *Ledger) pickBreakerTrialBatch(stage *stage, worker *workers.Worker) (be
 	}
 
 	for _, batch := range stage.readyBatches {
-		if stage.mayHaveOnlyBadBatches() && batch.rootBatchNumber() == stage.breaker.trialRootBatch && canPlace(batch) {
+		if stage.mayHaveBadDataInEveryBatch() && batch.rootBatchNumber() == stage.breaker.lastTrialRootBatchNumber && canPlace(batch) {
 			return batch
 		}
 	}
@@ -128,13 +128,13 @@ func (s *stage) hasNoSuccessThisRun() bool {
 	return s.durable.BatchCount == s.durable.BatchCountBeforeRetry
 }
 
-// countsForBreaker reports whether a failure of the batch can indicate an outage. Failures of retried dead letters
+// failureMayTripBreaker reports whether a failure of the batch can indicate an outage. Failures of retried dead letters
 // don't count, because these records are expected to fail again with the same error.
-func (b *batch) countsForBreaker() bool {
+func (b *batch) failureMayTripBreaker() bool {
 	switch stage := b.stage; {
 	case !b.processesRecords() || stage.isRetryingDeadLetters() || stage.breaker.isDisabled:
 		return false
-	case stage.mayHaveOnlyBadBatches():
+	case stage.mayHaveBadDataInEveryBatch():
 		return !b.canBisect()
 	}
 	return !b.isRerunForbidden()
@@ -154,13 +154,13 @@ func (b *batch) suggestsBadData() bool {
 		return false
 	}
 	isPermanent := verdict.PolicyByClass[b.lastErr.class].IsDeterministic
-	isPartOfFailedBatch := b.inheritedAttempts > 0
+	isPartOfFailedBatch := b.attemptsInheritedFromParent > 0
 	othersSucceededMeanwhile := b.stage.lastSuccessAt > b.firstFailedAt
 	return isPermanent || isPartOfFailedBatch || othersSucceededMeanwhile
 }
 
-// mayHaveOnlyBadBatches reports whether the failures so far could come from a bad record in every batch, instead of
+// mayHaveBadDataInEveryBatch reports whether the failures so far could come from a bad record in every batch, instead of
 // from an outage. That is assumed if no batch has succeeded and the job allows bad records.
-func (s *stage) mayHaveOnlyBadBatches() bool {
+func (s *stage) mayHaveBadDataInEveryBatch() bool {
 	return s.durable.BatchCount == 0 && s.job.allowsBadRecords()
 }

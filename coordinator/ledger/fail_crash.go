@@ -34,10 +34,10 @@ func (l *Ledger) isolateCrashedBatch(lease *lease, took time.Duration) {
 	job := batch.stage.job
 	l.counters.countFailedAttempt(model.ClassCrashed)
 	job.unloggedSlotTime.Retried += took
-	batch.stage.bottleneckMeter.RecordFailedAttempt(took / time.Duration(max(lease.slots, 1)))
+	batch.stage.bottleneckMetrics.RecordFailedAttempt(took / time.Duration(max(lease.slots, 1)))
 	l.logFact(&facts.RangeCrashed{Kind: batch.kind, Range: batch.inputRange().Proto(), WasIsolated: lease.hasWorkerToItself})
 
-	batch.needsIsolation = true
+	batch.needsCrashIsolation = true
 	batch.consecutiveLosses = 0
 	batch.crashCount++
 	if lease.hasWorkerToItself {
@@ -78,7 +78,7 @@ func (l *Ledger) isolatedLeaseOn(worker *workers.Worker) *lease {
 func (l *Ledger) preemptLongIsolatedLease(worker *workers.Worker) {
 	lease := l.isolatedLeaseOn(worker)
 	// Never stop a commit, because that would leave the output half replaced.
-	if lease == nil || lease.isDuplicate || lease.batch.stage.commitsOutput() {
+	if lease == nil || lease.hasSpeculativeAttempts || lease.batch.stage.commitsOutput() {
 		return
 	}
 
@@ -89,7 +89,7 @@ func (l *Ledger) preemptLongIsolatedLease(worker *workers.Worker) {
 		isTooLong = l.now.Sub(lease.grantedAt) > l.cfg.Fleet.LeaseDuration<<doublings
 	}
 	if isTooLong {
-		lease.batch.needsIsolation = false
+		lease.batch.needsCrashIsolation = false
 		l.endLease(lease, endPreempted, "the batch has run alone for long, without a crash")
 	}
 }
@@ -99,12 +99,12 @@ func (l *Ledger) preemptLongIsolatedLease(worker *workers.Worker) {
 func (l *Ledger) evictStreamsForIsolation(worker *workers.Worker) {
 	load := l.loadsByWorker[worker]
 	mustStay := func(lease *lease) bool { return !lease.batch.stage.isUnbounded() || lease.hasWorkerToItself }
-	if !load.isBeingEmptied() || worker.Availability() == workers.Unavailable || slices.ContainsFunc(load.leases, mustStay) {
+	if !load.isReservedForWholeWorkerBatch() || worker.Availability() == workers.Unavailable || slices.ContainsFunc(load.leases, mustStay) {
 		return
 	}
 
 	awaitsEmptyWorker := func(batch *batch) bool {
-		return batch.needsIsolation && l.inLeasableRange(batch) && l.checkPlacement(batch, worker).Kind == placement.NeedsIdleWorker
+		return batch.needsCrashIsolation && l.inLeasableRange(batch) && l.checkPlacement(batch, worker).Kind == placement.NeedsIdleWorker
 	}
 	batch := load.reservation.batch.stage.job.findReadyBatch(awaitsEmptyWorker)
 	if batch == nil {

@@ -81,8 +81,8 @@ func (l *Ledger) pauseForDiskSpace(batch *batch) {
 		l.delayBatch(batch, pause)
 
 		// Other batches may become leasable when the trial is due, and again if the trial runs for too long.
-		l.setJobTimer(stage.job, trialAt, l.recheckJob)
-		l.setJobTimer(stage.job, trialAt.Add(l.cfg.NoProgressTimeout), l.recheckJob)
+		l.setJobTimer(stage.job, trialAt, l.failOrRequeueJob)
+		l.setJobTimer(stage.job, trialAt.Add(l.cfg.NoProgressTimeout), l.failOrRequeueJob)
 	}
 }
 

@@ -82,7 +82,7 @@ func (l *Ledger) recordIneligibility(batch *batch, worker *workers.Worker, attem
 // recheckAllEligibility applies failOrPauseIfIneligible to all jobs in which a worker may lack something. Call it when
 // a worker or a pool is no longer available.
 func (l *Ledger) recheckAllEligibility() {
-	for _, id := range slices.Sorted(maps.Keys(l.jobsWithFailures)) {
+	for _, id := range slices.Sorted(maps.Keys(l.jobsWithFailedAttempts)) {
 		for _, stage := range l.liveJobs[id].openStages {
 			l.recheckStageEligibility(stage)
 		}
@@ -117,7 +117,7 @@ func (l *Ledger) failOrPauseIfIneligible(batch *batch) {
 
 	// Space may be freed, so make the workers with full disks eligible again, and retry them after a pause.
 	batch.ineligibilities = slices.DeleteFunc(batch.ineligibilities, isDiskFull)
-	l.needsFleetPass = true
+	l.needsOfferToAllWorkers = true
 	if batch.diskFullErr.class == model.ClassDiskFull {
 		l.pauseForDiskSpace(batch)
 	}
@@ -128,8 +128,8 @@ func (l *Ledger) failOrPauseIfIneligible(batch *batch) {
 // was too full for the batch doesn't count.
 func (l *Ledger) hasCandidateWorker(batch *batch) bool {
 	return l.fleet.AnyWorker(func(worker *workers.Worker) bool {
-		willAttach := l.isStartingHost(worker) && !batch.stage.group.isForPlanningWorker
-		reachable := worker.IsAttached || worker.IsExpected || willAttach
+		willAttach := l.isSSHWorkerStillStarting(worker) && !batch.stage.group.isForPlanningWorker
+		reachable := worker.IsAttached || worker.IsAttachedOrMayReturn || willAttach
 		takesWork := reachable && !worker.IsDraining && !worker.IsCordoned
 		if !takesWork || batch.hitFullDiskOn(worker) {
 			return false

@@ -43,7 +43,7 @@ func (l *Ledger) failJobWithReason(batch *batch, reason string, causes ...*pb.No
 		RetriesExhausted: batch.attemptsUsed >= stage.attemptsPerBatch() || stage.job.exceedsRetryBudget(),
 	}
 	// The job has no retries, so don't report that its retries are used up. The extra call was not a retry.
-	if batch.callRetriesExhausted && stage.callPlan().GetRetries() == 0 {
+	if batch.callRetriesExhausted && stage.userCallTraits().GetRetries() == 0 {
 		failure.RetriesExhausted = false
 	}
 	batch.fillFailureDetails(failure)
@@ -68,8 +68,8 @@ func (b *batch) mayBeBeyondRowLimit() bool {
 	return b.stage.hasRowLimit() && b.from > b.stage.durable.DonePrefixEnd
 }
 
-// unparkNeededBatch retries a failed batch that was parked, once it turns out that the job's LIMIT needs the batch.
-func (l *Ledger) unparkNeededBatch(stage *stage) {
+// retryBatchNeededForRowLimit retries a failed batch that was parked, once it turns out that the job's LIMIT needs the batch.
+func (l *Ledger) retryBatchNeededForRowLimit(stage *stage) {
 	neededAt := stage.durable.DonePrefixEnd
 	i := stage.batches.FirstEndingAfter(neededAt)
 	if i >= len(stage.batches.List) {
@@ -94,7 +94,7 @@ func (b *batch) fillFailureDetails(failure *facts.JobFailure) {
 
 // originalKind returns the batch's original kind, even while the batch is being bisected or dead-lettered.
 func (b *batch) originalKind() model.LeaseKind {
-	if model.IsBadRecordSearch(b.kind) {
+	if model.IsBisectOrDeadLetterLease(b.kind) {
 		return model.KindProcess
 	}
 	return b.kind
@@ -126,18 +126,18 @@ func (l *Ledger) firstLoggedFailure(batch *batch) *state.RangeFailure {
 // annotateWithTriedHosts returns a batch's final error, which may be nil, with the hosts that may have caused it. It
 // names the host if the batch has failed on only one. After an outage, it names every host that was tried.
 func (l *Ledger) annotateWithTriedHosts(batch *batch, failure *pb.Failure) *pb.Failure {
-	hosts := batch.blamedFailure.FailedHosts()
+	hosts := batch.failuresBlamedOnHosts.FailedHosts()
 	if failure != nil && len(hosts) > 1 && batch.lastErr.class == model.ClassUnavailable {
 		failure = model.ShallowCopy(failure)
 		failure.Message += " (tried on hosts " + strings.Join(hosts, ", ") + ")"
 		return failure
 	}
 
-	at, isOnly := batch.blamedFailure.SoleFailureLocation()
+	at, isOnly := batch.failuresBlamedOnHosts.SoleFailureLocation()
 	if !isOnly || batch.lastErr.class == model.ClassDiskFull {
 		return failure
 	}
-	mayBeHostsFault := verdict.PolicyByClass[batch.lastErr.class].HostBlameReason != "" || batch.isInvocationFailure(batch.lastErr)
+	mayBeHostsFault := verdict.PolicyByClass[batch.lastErr.class].ReasonToAvoidHost != "" || batch.isInvocationFailure(batch.lastErr)
 	if worker := l.fleet.Get(at.Worker); worker != nil && mayBeHostsFault {
 		return l.annotateWithHost(failure, worker)
 	}
@@ -155,7 +155,7 @@ func (l *Ledger) annotateWithHost(failure *pb.Failure, worker *workers.Worker) *
 	isElsewhere := func(other *workers.Worker) bool {
 		return other.IsAttached && other.Host != "" && other.Host != worker.Host
 	}
-	if l.workerPool(worker) == nil && !l.fleet.AnyWorker(isElsewhere) && !l.fleet.AnyWorker(l.isStartingHost) {
+	if l.workerPool(worker) == nil && !l.fleet.AnyWorker(isElsewhere) && !l.fleet.AnyWorker(l.isSSHWorkerStillStarting) {
 		return failure
 	}
 

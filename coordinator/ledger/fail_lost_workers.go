@@ -31,14 +31,14 @@ func (l *Ledger) failRepeatedlyLostItem(batch *batch) {
 	batch.callRetriesExhausted = true
 	batch.rerunForbidden = true
 	batch.isIndivisible = true
-	batch.needsIsolation = false
+	batch.needsCrashIsolation = false
 	batch.consecutiveLosses = 0
-	l.applyVerdict(batch, l.buildFailedBatch(batch).DecideAfterLastCall())
+	l.applyFailureVerdict(batch, l.summarizeFailedBatch(batch).DecideAfterFinalCallFailure())
 }
 
-// failJobAfterOtherBatches fails a job for a batch that keeps losing its worker, once the stage's other batches have
+// failJobOnceOtherBatchesEnd fails a job for a batch that keeps losing its worker, once the stage's other batches have
 // finished. It doesn't wait if several batches do the same, because each costs many workers.
-func (l *Ledger) failJobAfterOtherBatches(lostBatch *batch) {
+func (l *Ledger) failJobOnceOtherBatchesEnd(lostBatch *batch) {
 	stage := lostBatch.stage
 	_, _, hasOtherWork := l.firstFreeRange(stage)
 	exhaustedBatches := 0
@@ -51,7 +51,7 @@ func (l *Ledger) failJobAfterOtherBatches(lostBatch *batch) {
 		}
 	}
 
-	if hasOtherWork && exhaustedBatches < l.cfg.IdenticalFailureLimit {
+	if hasOtherWork && exhaustedBatches < l.cfg.BreakerFailureThreshold {
 		l.delayBatch(lostBatch, time.Second)
 		return
 	}

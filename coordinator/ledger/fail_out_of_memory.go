@@ -24,13 +24,13 @@ func (l *Ledger) wholeWorkerMemoryBytes(batch *batch, worker *workers.Worker) in
 
 // hasClearlyMoreMemory reports whether a worker offers a batch clearly more memory than the batch has run out of.
 func (l *Ledger) hasClearlyMoreMemory(batch *batch, worker *workers.Worker) bool {
-	return float64(l.wholeWorkerMemoryBytes(batch, worker)) >= largerMemoryFactor*float64(batch.outOfMemoryAtBytes)
+	return float64(l.wholeWorkerMemoryBytes(batch, worker)) >= largerMemoryFactor*float64(batch.largestInsufficientMemoryBytes)
 }
 
 // awaitsLargerWorker reports whether a batch has run out of a whole worker's memory, and a clearly larger worker could
 // run it. A stream never waits like this, because it produces no results in the meantime.
 func (l *Ledger) awaitsLargerWorker(batch *batch) bool {
-	if batch.outOfMemoryAtBytes == 0 || batch.kind != model.KindProcess || batch.stage.isUnbounded() {
+	if batch.largestInsufficientMemoryBytes == 0 || batch.kind != model.KindProcess || batch.stage.isUnbounded() {
 		return false
 	}
 	return l.hasEligibleWorker(batch, func(worker *workers.Worker) bool {

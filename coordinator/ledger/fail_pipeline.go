@@ -20,16 +20,16 @@ const pendingFailureTimeout = time.Minute
 // pendingFailure is a failure that has not ended its job yet.
 type pendingFailure struct {
 	model.Range
-	failure          *facts.JobFailure
-	precedesRowLimit bool // a later stage has a LIMIT, which may be reached without the failed range
+	failure               *facts.JobFailure
+	hasDownstreamRowLimit bool // a later stage has a LIMIT, which may be reached without the failed range
 }
 
 // blocksNewLeases reports whether the failure stops all new leases. The receiver may be nil.
-func (f *pendingFailure) blocksNewLeases() bool { return f != nil && !f.precedesRowLimit }
+func (f *pendingFailure) blocksNewLeases() bool { return f != nil && !f.hasDownstreamRowLimit }
 
-// lastAllowedPosition returns the last position of a stage that may still be processed despite the failure, or -1 if
+// lastProcessablePosition returns the last position of a stage that may still be processed despite the failure, or -1 if
 // there is none. The receiver may be nil.
-func (f *pendingFailure) lastAllowedPosition(stageIndex int) model.Position {
+func (f *pendingFailure) lastProcessablePosition(stageIndex int) model.Position {
 	switch {
 	case f == nil || stageIndex > f.Stage:
 		return endOfInput
@@ -47,7 +47,7 @@ func (l *Ledger) failJobAtBatch(batch *batch, failure *facts.JobFailure) {
 	r := batch.inputRange()
 
 	// An earlier failure stays in effect, unless it may still be avoided and this one comes before it.
-	takesPrecedence := !job.pendingFailure.blocksNewLeases() && r.From <= job.pendingFailure.lastAllowedPosition(r.Stage)
+	takesPrecedence := !job.pendingFailure.blocksNewLeases() && r.From <= job.pendingFailure.lastProcessablePosition(r.Stage)
 	if takesPrecedence {
 		precedesRowLimit := stage.plan.GetFeeds() && job.StagePlan(job.LastPipelineStage(stage.index)).PrefixLimit != nil
 		awaitsEarlierStages := stage.readsPipelineQueue() && job.hasLeasesBeforeStage(stage.index)
@@ -55,7 +55,7 @@ func (l *Ledger) failJobAtBatch(batch *batch, failure *facts.JobFailure) {
 			l.endJob(job, state.PhaseFailed, failure)
 			return
 		}
-		job.pendingFailure = &pendingFailure{Range: r, failure: failure, precedesRowLimit: precedesRowLimit}
+		job.pendingFailure = &pendingFailure{Range: r, failure: failure, hasDownstreamRowLimit: precedesRowLimit}
 		if !precedesRowLimit {
 			l.scheduleJobFailure(job, pendingFailureTimeout)
 		}
@@ -73,7 +73,7 @@ func (l *Ledger) resolvePendingFailure(job *job) {
 	}
 
 	// Without a LIMIT, the job is certain to fail, and waits only for the running batches of earlier stages.
-	if !pending.precedesRowLimit {
+	if !pending.hasDownstreamRowLimit {
 		if !job.hasLeasesBeforeStage(pending.Stage) {
 			l.scheduleJobFailure(job, 0)
 		}
@@ -84,7 +84,7 @@ func (l *Ledger) resolvePendingFailure(job *job) {
 	case job.Stages[pending.Stage].IsComplete():
 		// The LIMIT was reached without the failed range.
 		job.pendingFailure = nil
-	case !slices.ContainsFunc(job.openStages, l.mayStillSucceed):
+	case !slices.ContainsFunc(job.openStages, l.hasRunningOrRunnableBatch):
 		// Everything before the failure has been processed, and it didn't satisfy the LIMIT.
 		l.scheduleJobFailure(job, 0)
 	}

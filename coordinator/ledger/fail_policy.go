@@ -42,7 +42,7 @@ type attemptError struct {
 func (l *Ledger) handleFailedAttempt(lease *lease, attemptErr attemptError, took time.Duration) {
 	batch := lease.batch
 	stage := batch.stage
-	if l.liveJobs[stage.job.ID] != stage.job || lease.isDuplicate {
+	if l.liveJobs[stage.job.ID] != stage.job || lease.hasSpeculativeAttempts {
 		return
 	}
 
@@ -51,9 +51,9 @@ func (l *Ledger) handleFailedAttempt(lease *lease, attemptErr attemptError, took
 	policy := verdict.PolicyByClass[attemptErr.class]
 	timePerSlot := took / time.Duration(max(lease.slots, 1))
 	if attemptErr.class == model.ClassDiskFull {
-		stage.bottleneckMeter.RecordDiskFull(timePerSlot, truncatedFailureMessage(attemptErr.failure))
+		stage.bottleneckMetrics.RecordDiskFull(timePerSlot, truncatedFailureMessage(attemptErr.failure))
 	} else {
-		stage.bottleneckMeter.RecordFailedAttempt(timePerSlot)
+		stage.bottleneckMetrics.RecordFailedAttempt(timePerSlot)
 	}
 
 	isLoss := attemptErr.class == model.ClassExpired
@@ -88,7 +88,7 @@ func (l *Ledger) handleFailedAttempt(lease *lease, attemptErr attemptError, took
 		l.recordFailureBlame(batch, lease.worker, attemptErr)
 	}
 
-	countsForBreaker := policy.MayBeOutage && !isInvocation && batch.countsForBreaker()
+	countsForBreaker := policy.MayBeOutage && !isInvocation && batch.failureMayTripBreaker()
 	kindBeforeVerdict := batch.kind
 	if countsForBreaker {
 		l.recordBreakerFailure(batch, attemptErr.failure)
@@ -96,16 +96,16 @@ func (l *Ledger) handleFailedAttempt(lease *lease, attemptErr attemptError, took
 	switch {
 	case attemptErr.class == model.ClassDiskFull:
 		// Don't log this failure, because the log may be on the same full disk.
-		l.applyVerdict(batch, l.buildFailedBatch(batch).DecideAfterFailure(attemptErr.class))
+		l.applyFailureVerdict(batch, l.summarizeFailedBatch(batch).DecideAfterFailure(attemptErr.class))
 	case !countsForBreaker || stage.breaker.isClosed():
 		l.logFailedAttempt(batch, &facts.RangeFailed{
 			Fence:       attemptErr.fence.Proto(),
 			Class:       attemptErr.class,
 			Detail:      attemptErr.failure,
-			UsesAttempt: policy.UsesAttempt,
+			UsesAttempt: policy.CountsAgainstRetryLimit,
 			CallRetries: attemptErr.callRetries,
 		})
-		l.applyVerdict(batch, l.buildFailedBatch(batch).DecideAfterFailure(attemptErr.class))
+		l.applyFailureVerdict(batch, l.summarizeFailedBatch(batch).DecideAfterFailure(attemptErr.class))
 	case batch.phase == batchUndecided:
 		// The breaker is open and has not failed the job, so retry the batch without using an attempt.
 		l.makeBatchReady(batch)
@@ -135,10 +135,10 @@ func (l *Ledger) updateAttemptHistory(batch *batch, attemptErr attemptError) {
 	}
 	if attemptErr.class == model.ClassExpired {
 		batch.consecutiveLosses++
-		batch.needsIsolation = batch.needsIsolation || batch.consecutiveLosses >= lossesBeforeIsolation
+		batch.needsCrashIsolation = batch.needsCrashIsolation || batch.consecutiveLosses >= lossesBeforeIsolation
 	} else if !isDiskFull { // the worker survived, so reset the count of losses
 		batch.consecutiveLosses = 0
-		batch.needsIsolation = false
+		batch.needsCrashIsolation = false
 	}
 
 	switch {
@@ -150,12 +150,12 @@ func (l *Ledger) updateAttemptHistory(batch *batch, attemptErr attemptError) {
 		if note.StoreFull.Caused(attemptErr.failure) {
 			l.markStoreFull()
 		}
-	case model.IsBadRecordSearch(batch.kind):
+	case model.IsBisectOrDeadLetterLease(batch.kind):
 		// Prefer the processing error that started the search for the bad record, unless the job is about to fail
 		// because the search cannot read its input.
 		failsJob := batch.attemptsUsed+1 >= l.attemptLimitFor(batch).maxAttempts && !batch.mayBeBeyondRowLimit()
 		failsJobByOutage := failsJob && attemptErr.class == model.ClassUnavailable
-		if model.ShouldReplaceFailure(batch.lastErr.class, policy.UsesAttempt) || failsJobByOutage {
+		if model.ShouldReplaceRecordedFailure(batch.lastErr.class, policy.CountsAgainstRetryLimit) || failsJobByOutage {
 			batch.lastErr = attemptErr
 		}
 	case batch.isIndivisible && attemptErr.class != model.ClassUnavailable:
@@ -198,7 +198,7 @@ func (l *Ledger) backOffBatch(batch *batch) {
 
 	wait := l.cfg.BackoffMax
 	switch {
-	case batch.inheritedAttempts >= batch.stage.attemptsPerBatch():
+	case batch.attemptsInheritedFromParent >= batch.stage.attemptsPerBatch():
 		wait = l.cfg.BackoffMin
 	case batch.stage.isUnbounded():
 		wait = min(l.cfg.BackoffMin<<min(doublings, maxStreamDoublings), wait)

@@ -21,13 +21,13 @@ const (
 // It returns false if the user has chosen the batch's bounds.
 func (b *batch) mayPostponeRetry() bool {
 	stage := b.stage
-	hasRetries := stage.callPlan().GetRetries() > 0 && !b.isAtMostOnce()
+	hasRetries := stage.userCallTraits().GetRetries() > 0 && !b.isAtMostOnce()
 	if !hasRetries || !b.processesRecords() || !stage.batchesCanEndEarly() {
 		return false
 	}
 	waitingBatches := len(stage.batches.List) - stage.leaseCount
 	maxWaiting := maxPostponedRetriesBase + maxPostponedRetriesPerLease*stage.leaseCount
-	wasPostponedBefore := b.firstRetryNumber > 0
+	wasPostponedBefore := b.nextCallRetryNumber > 0
 	hasCapacity := wasPostponedBefore || waitingBatches < maxWaiting
 	isOneItem := b.to-b.from == 1 || stage.plan.ByItem
 	return hasCapacity && (stage.isSizedByCallTime() || isOneItem)
@@ -35,7 +35,7 @@ func (b *batch) mayPostponeRetry() bool {
 
 // canMakePostponedRetry reports whether the batch's record may still make a postponed retry, which may be nil.
 func (b *batch) canMakePostponedRetry(retry *workpb.PostponedRetry) bool {
-	return !b.callRetriesExhausted && b.firstRetryNumber < retry.GetNumber() && retry.GetNumber() <= b.stage.callPlan().GetRetries()
+	return !b.callRetriesExhausted && b.nextCallRetryNumber < retry.GetNumber() && retry.GetNumber() <= b.stage.userCallTraits().GetRetries()
 }
 
 // postponeRetry logs a failed call, and makes its record wait for its retry.
@@ -53,13 +53,13 @@ func (l *Ledger) postponeRetry(batch *batch, attemptErr attemptError, retry *wor
 		CallRetries:    attemptErr.callRetries,
 		PostponedRetry: retry,
 	})
-	batch.factsRequiredToRetry = l.state.FactCount
+	batch.durableFactsBeforeRetry = l.state.FactCount
 	l.delayUntilRetry(batch, retry)
 }
 
 // delayUntilRetry delays a record's batch until its retry is due.
 func (l *Ledger) delayUntilRetry(batch *batch, retry *workpb.PostponedRetry) {
-	batch.firstRetryNumber = retry.Number
+	batch.nextCallRetryNumber = retry.Number
 	batch.leasesGranted = max(batch.leasesGranted, retry.Number)
 	l.delayBatch(batch, max(retry.Backoff.AsDuration(), 1))
 }

@@ -26,8 +26,8 @@ import (
 // limit, so that they never keep new input out of the output. The same holds for an unfinished item of a continued job
 // whose input has changed since: it is left to the next run, so that the finished items can be committed.
 
-// earlyStopFailedInvocations is how many invocations at the start of a stage must all fail for the job to stop early.
-const earlyStopFailedInvocations = 20
+// failFastInvocationCount is how many invocations at the start of a stage must all fail for the job to stop early.
+const failFastInvocationCount = 20
 
 // isInvocationFailure reports whether an error means that an invocation of the batch's program has failed.
 func (b *batch) isInvocationFailure(e attemptError) bool {
@@ -84,18 +84,18 @@ func (l *Ledger) recordFailedInvocation(batch *batch) {
 // an item that has failed before, or a failed invocation in a job without a limit.
 func (b *batch) isExemptFromMaxBad() bool {
 	isFailedInvocation := b.callRetriesExhausted && b.isInvocationFailure(b.lastErr)
-	return b.failedInPreviousRun() || (isFailedInvocation && b.stage.job.ExemptsFailedInvocations())
+	return b.failedInPreviousRun() || (isFailedInvocation && b.stage.job.ContinuesAfterFailedInvocations())
 }
 
 func (b *batch) failedInPreviousRun() bool {
 	return b.from >= b.stage.job.PreviouslyFailedItemsStart(b.stage.index)
 }
 
-// isLeftToNextRun reports whether the batch has failed because its input has changed, and the job can commit without
+// isChangedInputForNextRun reports whether the batch has failed because its input has changed, and the job can commit without
 // it.
-func (b *batch) isLeftToNextRun() bool {
+func (b *batch) isChangedInputForNextRun() bool {
 	job := b.stage.job
-	mayLeave := job.ReopenedAt != 0 && protocol.LeavesChangedItems(job.Plan.GetBookmark())
+	mayLeave := job.LastRetriedAt != 0 && protocol.LeavesChangedItems(job.Plan.GetBookmark())
 	return mayLeave && b.stage.index == 1 && note.InputChanged.Caused(b.lastErr.failure)
 }
 
@@ -104,7 +104,7 @@ func (b *batch) isLeftToNextRun() bool {
 func (b *batch) maySkipFailedInvocations() bool {
 	stage := b.stage
 	mayLackInvocations := b.kind == model.KindDeadLetter || stage.reasonInvocationsMustSucceed() == ""
-	return stage.plan.GetInvocations() != nil && stage.job.ExemptsFailedInvocations() && mayLackInvocations
+	return stage.plan.GetInvocations() != nil && stage.job.ContinuesAfterFailedInvocations() && mayLackInvocations
 }
 
 // reasonInvocationsMustSucceed returns the reason why every invocation of the stage must succeed, or "" if the job can
@@ -129,12 +129,12 @@ func (s *stage) reasonInvocationsMustSucceed() string {
 // checkFailedInvocations is called for an outcome that may complete the stage. It decides whether the stage's failed
 // invocations make the whole job fail, and returns the job's failure or nil.
 func (s *stage) checkFailedInvocations(outcome *workpb.Outcome) *facts.JobFailure {
-	if s.plan.GetInvocations() == nil || !s.mayCompleteWithRange(model.RangeFromProto(outcome.Range)) || !s.job.ExemptsFailedInvocations() {
+	if s.plan.GetInvocations() == nil || !s.mayCompleteWithRange(model.RangeFromProto(outcome.Range)) || !s.job.ContinuesAfterFailedInvocations() {
 		return nil
 	}
 
 	isDeadLetter := outcome.Kind == model.KindDeadLetter
-	failed := s.durable.DeadLetterCounters.GetRecordsSkipped() - s.durable.ExemptBadRecords
+	failed := s.durable.DeadLetterCounters.GetRecordsSkipped() - s.durable.BadRecordsExemptFromLimit
 	if isDeadLetter {
 		failed += s.job.badRecordsAddedBy(outcome)
 	}
@@ -177,15 +177,15 @@ func (s *stage) allInvocationsFailed() bool {
 	return s.durable.DoneRanges.PositionCount == s.durable.DeadLetteredRanges.PositionCount && s.job.ProgressBeforeRetry == nil
 }
 
-// shouldFailEarly reports whether the stage's first invocations have all failed. It looks at the first invocations in
+// haveFirstInvocationsAllFailed reports whether the stage's first invocations have all failed. It looks at the first invocations in
 // input order, not the first to finish, because failures are often faster than successes. A retry never stops early.
-func (s *stage) shouldFailEarly() bool {
-	if s.firstFailedInvocation == nil || s.job.ReopenedAt != 0 || !s.job.ExemptsFailedInvocations() {
+func (s *stage) haveFirstInvocationsAllFailed() bool {
+	if s.firstFailedInvocation == nil || s.job.LastRetriedAt != 0 || !s.job.ContinuesAfterFailedInvocations() {
 		return false
 	}
 	newItemsDoneUpTo := min(s.durable.DonePrefixEnd, s.job.PreviouslyFailedItemsStart(s.index))
 	newInvocations := s.durable.DoneRanges.FirstEndingAfter(newItemsDoneUpTo)
-	return s.allInvocationsFailed() && newInvocations >= earlyStopFailedInvocations
+	return s.allInvocationsFailed() && newInvocations >= failFastInvocationCount
 }
 
 // badRecordsAddedBy returns the number of an outcome's bad records that count against the job's limit.

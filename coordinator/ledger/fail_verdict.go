@@ -10,10 +10,10 @@ import (
 )
 
 // Package verdict decides what happens to a failed batch, without access to the ledger's state. This file connects the
-// two: buildFailedBatch collects the inputs of that decision, and applyVerdict carries out its result.
+// two: summarizeFailedBatch collects the inputs of that decision, and applyFailureVerdict carries out its result.
 
-// buildFailedBatch describes a failed batch for package verdict.
-func (l *Ledger) buildFailedBatch(batch *batch) verdict.FailedBatch {
+// summarizeFailedBatch describes a failed batch for package verdict.
+func (l *Ledger) summarizeFailedBatch(batch *batch) verdict.FailedBatch {
 	stage := batch.stage
 	job := stage.job
 	failed := verdict.FailedBatch{
@@ -21,47 +21,47 @@ func (l *Ledger) buildFailedBatch(batch *batch) verdict.FailedBatch {
 		IsInvocationFailure: batch.isInvocationFailure(batch.lastErr),
 		IsSharedDiskFull:    isSharedDiskFull(batch.diskFullErr.failure),
 
-		AttemptsExhausted:    l.isOutOfAttempts(batch),
-		CannotStartAgain:     batch.isRerunForbidden(),
-		CallRetriesExhausted: batch.callRetriesExhausted,
-		IsPartOfFailedBatch:  batch.inheritedAttempts > 0,
-		IsIsolated:           batch.needsIsolation,
-		HasAllSlots:          batch.slotPolicy == slotPolicyAllSlots,
-		LostTooOften:         batch.consecutiveLosses >= l.cfg.MaxConsecutiveLosses,
-		OtherBatchSucceeded:  stage.lastSuccessAt > batch.firstFailedAt,
+		AttemptsExhausted:       l.isOutOfAttempts(batch),
+		CannotStartAgain:        batch.isRerunForbidden(),
+		CallRetriesExhausted:    batch.callRetriesExhausted,
+		WasSplitFromFailedBatch: batch.attemptsInheritedFromParent > 0,
+		RunsAloneOnWorker:       batch.needsCrashIsolation,
+		HasAllWorkerSlots:       batch.slotPolicy == slotPolicyAllSlots,
+		ReachedWorkerLossLimit:  batch.consecutiveLosses >= l.cfg.MaxConsecutiveLosses,
+		OtherBatchSucceeded:     stage.lastSuccessAt > batch.firstFailedAt,
 
-		ProcessesInput:       batch.kind == model.KindProcess,
-		CanBisect:            batch.canBisect(),
-		FoundNoSplitPoint:    batch.isIndivisible,
-		HasSeveralPartitions: batch.canHalvePartitions(),
-		FailedInPreviousRun:  batch.failedInPreviousRun(),
-		InputChanged:         batch.isLeftToNextRun(),
-		MayBeBeyondLimit:     batch.mayBeBeyondRowLimit(),
+		IsProcessingBatch:     batch.kind == model.KindProcess,
+		CanBisect:             batch.canBisect(),
+		FoundNoSplitPoint:     batch.isIndivisible,
+		HasSeveralPartitions:  batch.canHalvePartitionRange(),
+		FailedInPreviousRun:   batch.failedInPreviousRun(),
+		InputChanged:          batch.isChangedInputForNextRun(),
+		MayBeBeyondQueryLimit: batch.mayBeBeyondRowLimit(),
 
-		IsStream:             stage.isUnbounded(),
-		IsMovingFiles:        job.isMovingFiles(),
-		StageHasSuccess:      stage.durable.BatchCount > 0,
-		OtherBatchesRunning:  job.leaseCount > 0 || job.IsPaused,
-		RetryBudgetExhausted: job.exceedsRetryBudget(),
-		AllowsBadRecords:     job.allowsBadRecords(),
+		IsStream:                stage.isUnbounded(),
+		IsCommittingOutputFiles: job.isMovingOutputIntoPlace(),
+		StageHasFinishedBatch:   stage.durable.BatchCount > 0,
+		OtherBatchesRunning:     job.leaseCount > 0 || job.IsPaused,
+		RetryBudgetExhausted:    job.exceedsRetryBudget(),
+		AllowsBadRecords:        job.allowsBadRecords(),
 	}
 
-	failed.HasLargerWorker = l.awaitsLargerWorker(batch)
+	failed.HasWorkerWithMoreMemory = l.awaitsLargerWorker(batch)
 	failed.AllCallsFail = batch.callRetriesExhausted && stage.seemsToFailEveryCall(batch)
 	failed.FitsBadRecordLimit = batch.isExemptFromMaxBad() ||
-		uint64(job.badRecordCount()) < min(stage.maxBadRecords(nil), stage.badRecordCutoff())
+		uint64(job.badRecordCount()) < min(stage.maxBadRecords(nil), stage.badRecordSearchLimit())
 
 	if batch.processesRecords() {
 		isOneRecord := batch.isIndivisible || batch.to-batch.from == 1
 		failed.CanDeadLetter = !model.HasIndivisibleBatches(stage.plan)
-		failed.HasInternalBounds = stage.canCutAtAnyRecord()
-		failed.CallsPerRecord = failed.CanDeadLetter && stage.callPlan() != nil && !stage.isUnbounded()
-		failed.IsSingleItem = (failed.CallsPerRecord && isOneRecord) || stage.plan.GetInvocations().GetOfItems()
+		failed.BoundariesHiddenFromUser = stage.canCutAtAnyRecord()
+		failed.CallsUserCodePerRecord = failed.CanDeadLetter && stage.userCallTraits() != nil && !stage.isUnbounded()
+		failed.IsSingleItem = (failed.CallsUserCodePerRecord && isOneRecord) || stage.plan.GetInvocations().GetOfItems()
 	}
 	return failed
 }
 
-func (l *Ledger) applyVerdict(batch *batch, v verdict.Verdict) {
+func (l *Ledger) applyFailureVerdict(batch *batch, v verdict.Verdict) {
 	if v.IsFinalItemFailure {
 		batch.recordFatalBadRecord()
 	}
@@ -91,14 +91,14 @@ func (l *Ledger) applyVerdict(batch *batch, v verdict.Verdict) {
 		batch.ineligibilities = nil // dead-lettering it doesn't read the input
 		l.retryBatchAsKind(batch, model.KindDeadLetter)
 	case verdict.AwaitDiagnosis:
-		l.parkBatch(batch, batchSuspect)
+		l.parkBatch(batch, batchOutageSuspect)
 	case verdict.ParkUntilNeeded:
 		l.parkBatch(batch, batchParked)
 	case verdict.FailItem:
 		l.failRepeatedlyLostItem(batch)
 	case verdict.FailJobAfterOtherBatches:
 		batch.rerunForbidden = true
-		l.failJobAfterOtherBatches(batch)
+		l.failJobOnceOtherBatchesEnd(batch)
 	case verdict.FailJob:
 		l.failJobForCause(batch, v.Cause)
 	}

@@ -18,7 +18,7 @@ func (l *Ledger) checkSubmissionLimits(e *JobSubmitted) ResponseCode {
 	}
 	l.recountJobMemoryIfDue()
 	usage := &l.jobMemory
-	if l.isPinned(e.Settings) && !model.FairShareAllows(usage.pinnedJobsByUser[user], usage.totalPinnedJobs, 1, int64(l.cfg.MaxLiveJobs)) {
+	if l.hasCustomRetention(e.Settings) && !model.FairShareAllows(usage.customRetentionJobsByUser[user], usage.totalCustomRetentionJobs, 1, int64(l.cfg.MaxLiveJobs)) {
 		return ResponseTooManyPinnedJobs
 	}
 	if !l.hasMemoryCapacity(user, submissionBytes(e.Settings, e.Spec, e.Uploads)) {
@@ -43,8 +43,8 @@ func (l *Ledger) hasMemoryCapacity(user string, addedBytes int64) bool {
 	return model.FairShareAllows(usage.submissionBytesByUser[user], totalBytes, addedBytes, limit)
 }
 
-// hasMemoryForRevision reports whether the job's user has enough memory left for the changes that a retry makes.
-func (l *Ledger) hasMemoryForRevision(job *state.Job, r *facts.JobRevision) bool {
+// hasMemoryForRevisedJob reports whether the job's user has enough memory left for the changes that a retry makes.
+func (l *Ledger) hasMemoryForRevisedJob(job *state.Job, r *facts.JobRevision) bool {
 	addedBytes := submissionBytes(r.Settings, r.Spec, r.Uploads) - submissionBytes(job.Settings, job.EncodedSpec, job.EncodedUploads)
 	return addedBytes <= 0 || l.hasMemoryCapacity(job.Settings.User, addedBytes)
 }
@@ -69,12 +69,12 @@ type jobMemoryUsage struct {
 	nextRecountAt                        model.Time
 
 	// These fields count the jobs that set their own retention, per user and in total.
-	pinnedJobsByUser map[string]int64
-	totalPinnedJobs  int64
+	customRetentionJobsByUser map[string]int64
+	totalCustomRetentionJobs  int64
 }
 
 func newJobMemoryUsage(nextRecountAt model.Time) jobMemoryUsage {
-	return jobMemoryUsage{submissionBytesByUser: map[string]int64{}, pinnedJobsByUser: map[string]int64{}, nextRecountAt: nextRecountAt}
+	return jobMemoryUsage{submissionBytesByUser: map[string]int64{}, customRetentionJobsByUser: map[string]int64{}, nextRecountAt: nextRecountAt}
 }
 
 func (l *Ledger) recountJobMemoryIfDue() {
@@ -94,7 +94,7 @@ func (u *jobMemoryUsage) adjustForJob(job *state.Job, sign int64) {
 	u.totalSubmissionBytes += submitted
 	u.totalPlanBytes += sign * job.PlanMemoryBytes()
 	if job.Settings.Retention.AsDuration() > 0 {
-		u.pinnedJobsByUser[job.Settings.User] += sign
-		u.totalPinnedJobs += sign
+		u.customRetentionJobsByUser[job.Settings.User] += sign
+		u.totalCustomRetentionJobs += sign
 	}
 }

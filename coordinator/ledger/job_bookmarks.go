@@ -15,25 +15,25 @@ import (
 // none. A stream does not conflict with the streams that replace it, because they share its bookmark.
 func (l *Ledger) liveJobUsingBookmark(settings *facts.JobSettings) model.JobID {
 	for job := range l.state.JobsUsingBookmark(settings) {
-		if !job.Phase.HasEnded() && !isInReplacementChain(job, settings) {
+		if !job.Phase.HasEnded() && !isReplacedByStream(job, settings) {
 			return job.ID
 		}
 	}
 	return 0
 }
 
-// livePredecessor returns the live job that must finish before this job can start, or nil.
-func (l *Ledger) livePredecessor(job *job) *job {
+// livePreviousIncrementalRun returns the live job that must finish before this job can start, or nil.
+func (l *Ledger) livePreviousIncrementalRun(job *job) *job {
 	if job.Settings.ContinuedJob == 0 {
 		return nil
 	}
 	return l.liveJobs[model.JobID(job.Settings.ContinuedJob)]
 }
 
-// propagateEndToLinkedJobs is called when a job ends. A new job may wait while an earlier job of its bookmark is
+// propagateEndToBookmarkJobs is called when a job ends. A new job may wait while an earlier job of its bookmark is
 // continued. The user sees the two jobs as one run, so if either fails or is cancelled, the other ends too.
-func (l *Ledger) propagateEndToLinkedJobs(job *job) {
-	if earlier := l.livePredecessor(job); earlier != nil {
+func (l *Ledger) propagateEndToBookmarkJobs(job *job) {
+	if earlier := l.livePreviousIncrementalRun(job); earlier != nil {
 		l.handleJobCancelled(JobCancelled{Job: earlier.ID, Reason: "the run that continued it has ended"})
 	}
 
@@ -60,33 +60,33 @@ func (l *Ledger) propagateEndToLinkedJobs(job *job) {
 // mistyped command must not destroy their progress.
 func (l *Ledger) takeOverBookmark(job *job) {
 	for other := range l.state.JobsUsingBookmark(job.Settings) {
-		// Streams are dropped later, by dropContinuedStreams.
+		// Streams are dropped later, by expirePredecessorStreams.
 		if other.IsResumable && !other.Settings.IsStream {
 			l.dropJobProgress(other)
 		}
 	}
 }
 
-// dropContinuedStreams is called when a stream has made its first checkpoint. From then on, the stream no longer needs
-// the checkpoints of the ended streams that it continues. dropContinuedStreams marks those streams as not retriable, so
+// expirePredecessorStreams is called when a stream has made its first checkpoint. From then on, the stream no longer needs
+// the checkpoints of the ended streams that it continues. expirePredecessorStreams marks those streams as not retriable, so
 // that they can expire.
-func (l *Ledger) dropContinuedStreams(successor *job) {
+func (l *Ledger) expirePredecessorStreams(successor *job) {
 	settings := successor.Settings
 	for _, old := range l.state.Jobs {
 		if !old.IsResumable || !old.Settings.IsStream {
 			continue
 		}
 		sameBookmark := old.Settings.User == settings.User && jobspec.SameBookmark(old.Settings.Identity, settings.Identity)
-		if sameBookmark || isInReplacementChain(old, settings) {
+		if sameBookmark || isReplacedByStream(old, settings) {
 			l.dropJobProgress(old)
 			l.scheduleJobExpiry(l.defaultJobExpiry(old))
 		}
 	}
 }
 
-// isInReplacementChain reports whether a stream, given by its settings, replaces the job. It is also true if both
+// isReplacedByStream reports whether a stream, given by its settings, replaces the job. It is also true if both
 // belong to the same chain of replacements.
-func isInReplacementChain(job *state.Job, replacement *facts.JobSettings) bool {
+func isReplacedByStream(job *state.Job, replacement *facts.JobSettings) bool {
 	writer := replacement.WriterJob // identifies the chain
 	return writer != 0 && (uint64(job.ID) == writer || job.Settings.WriterJob == writer)
 }

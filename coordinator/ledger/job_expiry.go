@@ -58,7 +58,7 @@ func (l *Ledger) forgetExpiredJobs() {
 		}
 	}
 
-	l.evictOverdueJobs(overdue)
+	l.evictJobsPastRetention(overdue)
 	l.scheduleJobExpiry(min(next, l.expireSubmissionKeys()))
 }
 
@@ -76,12 +76,12 @@ func (l *Ledger) jobExpiryWithMinRetention(job *state.Job, minRetention time.Dur
 		retention = own
 	}
 	expiresAt := job.EndedAt.Add(max(retention, minRetention))
-	if job.IsRetainedForBookmark() || job.IsStreamAwaitingRetry() {
+	if job.RetainsIncrementalDeadLetters() || job.IsStreamAwaitingRetry() {
 		return max(expiresAt, l.now.Add(retentionCheckInterval))
 	}
 
-	lastReadAt := job.ReadersChangedAt
-	if job.HasReaders {
+	lastReadAt := job.ReadingClientsChangedAt
+	if job.HasReadingClients {
 		lastReadAt = l.now
 	} else if lastReadAt == 0 { // never read
 		return expiresAt
@@ -110,12 +110,12 @@ func (l *Ledger) pruneEndedJobs() {
 	var buckets []retentionBucket // in a deterministic order, unlike the map's keys
 	jobCount := 0
 	for _, job := range l.state.Jobs {
-		if !job.Phase.HasEnded() || l.isPinned(job.Settings) || job.HasReaders {
+		if !job.Phase.HasEnded() || l.hasCustomRetention(job.Settings) || job.HasReadingClients {
 			continue
 		}
 		bucket := retentionBucket{
 			user:        job.Settings.User,
-			isAwaited:   job.IsRetainedForBookmark() || job.IsStreamAwaitingRetry(),
+			isAwaited:   job.RetainsIncrementalDeadLetters() || job.IsStreamAwaitingRetry(),
 			isRetriable: isKeptForRetry(job),
 		}
 		if len(jobsByBucket[bucket]) == 0 {
@@ -126,7 +126,7 @@ func (l *Ledger) pruneEndedJobs() {
 	}
 
 	byLastUse := func(a, b *state.Job) int {
-		return cmp.Compare(max(a.EndedAt, a.ReadersChangedAt), max(b.EndedAt, b.ReadersChangedAt))
+		return cmp.Compare(max(a.EndedAt, a.ReadingClientsChangedAt), max(b.EndedAt, b.ReadingClientsChangedAt))
 	}
 	for _, jobs := range jobsByBucket {
 		slices.SortStableFunc(jobs, byLastUse)
@@ -145,15 +145,15 @@ func (l *Ledger) pruneEndedJobs() {
 // so that they rarely have to run.
 const pruneHeadroomDivisor = 20
 
-// isPinned reports whether a job has set its own retention, which exempts it from the limit MaxEndedJobs. In a local
+// hasCustomRetention reports whether a job has set its own retention, which exempts it from the limit MaxEndedJobs. In a local
 // run (InProcessWorker), no job is pinned, because its store needs only the latest job.
-func (l *Ledger) isPinned(s *facts.JobSettings) bool {
+func (l *Ledger) hasCustomRetention(s *facts.JobSettings) bool {
 	return s.Retention.AsDuration() > 0 && !l.cfg.InProcessWorker
 }
 
-// adjustPrunableCount counts an ended job toward MaxEndedJobs if delta is 1, and subtracts it if delta is -1.
-func (l *Ledger) adjustPrunableCount(job *state.Job, delta int) {
-	if !l.isPinned(job.Settings) {
+// adjustPrunableJobCount counts an ended job toward MaxEndedJobs if delta is 1, and subtracts it if delta is -1.
+func (l *Ledger) adjustPrunableJobCount(job *state.Job, delta int) {
+	if !l.hasCustomRetention(job.Settings) {
 		l.prunableJobCount += delta
 	}
 }
@@ -161,7 +161,7 @@ func (l *Ledger) adjustPrunableCount(job *state.Job, delta int) {
 // forgetJob removes an ended job from the state. This is announced once it is durable.
 func (l *Ledger) forgetJob(job *state.Job) {
 	l.jobMemory.adjustForJob(job, -1)
-	l.adjustPrunableCount(job, -1)
+	l.adjustPrunableJobCount(job, -1)
 	delete(l.readerCountByJob, job.ID)
 	delete(l.bottlenecksByJob, job.ID)
 	l.dropJobHistory(job.ID)
@@ -179,7 +179,7 @@ func (l *Ledger) handleReaderOpened(e ReaderOpened) {
 	}
 	l.readerCountByJob[e.Job]++
 	if l.readerCountByJob[e.Job] == 1 {
-		l.logReadingState(e.Job, true)
+		l.logJobHasReaders(e.Job, true)
 	}
 }
 
@@ -191,19 +191,19 @@ func (l *Ledger) handleReaderClosed(e ReaderClosed) {
 	l.readerCountByJob[e.Job]--
 	if l.readerCountByJob[e.Job] == 0 {
 		delete(l.readerCountByJob, e.Job)
-		l.logReadingState(e.Job, false)
+		l.logJobHasReaders(e.Job, false)
 	}
 }
 
-// closeInheritedReaders records that the reads that were open under the previous leader have ended.
-func (l *Ledger) closeInheritedReaders() {
+// closeReadersFromPreviousTerm records that the reads that were open under the previous leader have ended.
+func (l *Ledger) closeReadersFromPreviousTerm() {
 	for _, job := range l.state.Jobs {
-		if job.HasReaders {
-			l.logReadingState(job.ID, false)
+		if job.HasReadingClients {
+			l.logJobHasReaders(job.ID, false)
 		}
 	}
 }
 
-func (l *Ledger) logReadingState(id model.JobID, hasReaders bool) {
-	l.logFact(&facts.HasReadersSet{Job: uint64(id), HasReaders: hasReaders, At: int64(l.now)})
+func (l *Ledger) logJobHasReaders(id model.JobID, hasReaders bool) {
+	l.logFact(&facts.HasReadersSet{Job: uint64(id), HasReadingClients: hasReaders, At: int64(l.now)})
 }

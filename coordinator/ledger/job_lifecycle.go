@@ -26,30 +26,30 @@ import (
 
 // startJob makes a job live. The job may be new, retried, or inherited from the previous leader.
 func (l *Ledger) startJob(durableJob *state.Job) *job {
-	job := &job{Job: durableJob, weightThousandths: 1000, fleetIdleAtLastLog: l.totalIdleSlotTime}
+	job := &job{Job: durableJob, weightThousandths: 1000, idleSlotTimeAtLastLog: l.totalIdleSlotTime}
 	if w := durableJob.Settings.Weight; w > 0 {
 		job.weightThousandths = max(int64(w*1000), 1)
 	}
 	job.stepLimits = durableJob.StepLimits()
 	job.initRateLimiters()
 
-	job.fairShare = l.getOrCreateShare(job)
+	job.fairShare = l.getOrCreateFairShare(job)
 	job.user = job.fairShare.user
 	job.user.liveJobCount++
 	l.liveJobs[job.ID] = job
 	l.startJobHistory(job)
 
 	for _, durable := range durableJob.Stages {
-		job.lastBatchNumber += uint32(durable.AllRoundTotals().BatchCount)
+		job.lastBatchNumber += uint32(durable.CumulativeTotals().BatchCount)
 	}
 	job.lastBatchNumber = max(job.lastBatchNumber, durableJob.LastBatchNumber)
-	l.updateOpenStages(job)
+	l.releaseEndedAndStartNextStages(job)
 
 	if delay := durableJob.Settings.StartDelay.AsDuration(); delay > 0 {
-		l.setJobTimer(job, max(durableJob.SubmittedAt.Add(delay), l.now), l.recheckJob)
+		l.setJobTimer(job, max(durableJob.SubmittedAt.Add(delay), l.now), l.failOrRequeueJob)
 	}
 	if deadline := durableJob.Settings.Limits.GetDeadline().AsDuration(); deadline > 0 {
-		l.setJobTimer(job, durableJob.RunStartedAt().Add(deadline), l.recheckJob)
+		l.setJobTimer(job, durableJob.RunStartedAt().Add(deadline), l.failOrRequeueJob)
 	}
 	if job.AwaitsUploads {
 		l.handleUploadProgressed(UploadProgressed{Job: job.ID})
@@ -66,20 +66,20 @@ func (l *Ledger) startJob(durableJob *state.Job) *job {
 func (l *Ledger) openStage(job *job, index int) {
 	durable := job.Stages[index]
 	stage := &stage{
-		job:                  job,
-		index:                index,
-		targetStageIndex:     index,
-		role:                 roleForStage(job.Job, index),
-		durable:              durable,
-		plan:                 job.StagePlan(index),
-		requiredFacts:        l.state.FactCount,
-		permittedCallsByStep: map[uint32]int{},
-		costs:                stageCosts{byWorker: map[model.WorkerID]*batching.CostModel{}},
+		job:                       job,
+		index:                     index,
+		indexOrMergeConsumerIndex: index,
+		role:                      roleForStage(job.Job, index),
+		durable:                   durable,
+		plan:                      job.StagePlan(index),
+		factsRequiredByLeases:     l.state.FactCount,
+		permittedCallsByStep:      map[uint32]int{},
+		costs:                     stageCosts{byWorker: map[model.WorkerID]*batching.CostModel{}},
 	}
 	stage.speed.setInitialEstimate(float64(durable.DoneRanges.PositionCount), durable.TotalBatchTime)
 
 	// A merge runs as a stage of its own, over the positions of the earlier stage whose outputs it merges.
-	mergedIndex, merges := l.nextMergeRound(stage)
+	mergedIndex, merges := l.nextInputMergeRound(stage)
 	switch {
 	case index == 0: // planning has no inputs
 	case len(merges) > 0:
@@ -96,7 +96,7 @@ func (l *Ledger) openStage(job *job, index int) {
 
 	if stage.readsSource() {
 		stage.layout = batching.NewScanLayout(job.Plan, stage.plan)
-	} else if stage.isCutByUpstreamRecords() && !stage.readsPipelineQueue() {
+	} else if stage.readsUpstreamRecords() && !stage.readsPipelineQueue() {
 		stage.assignInputPositions()
 	}
 	if job.IsInPipeline(index) {
@@ -105,14 +105,14 @@ func (l *Ledger) openStage(job *job, index int) {
 
 	stage.userSteps = jobspec.UsersSteps(stage.plan.GetSteps())
 	stage.limits = l.stageBatchLimits(stage)
-	stage.hostBlame = blame.NewHostTracker(l.cfg.Fleet.LeaseDuration, stage.isUnbounded())
-	stage.initBottleneckMeter()
-	stage.initThrottle()
-	stage.callBatchSizer.Settings = stage.callPlan()
+	stage.hostBlame = blame.NewHostFailureTracker(l.cfg.Fleet.LeaseDuration, stage.isUnbounded())
+	stage.initBottleneckMetrics()
+	stage.initLeaseThrottle()
+	stage.callBatchSizer.Settings = stage.userCallTraits()
 	stage.callBatchSizer.Urgency = stage.resultUrgency()
-	stage.callBatchSizer.IsolatesSlowInvocations = stage.runsOnlyInvocations()
+	stage.callBatchSizer.RunsSlowInvocationsAlone = stage.runsOnlyInvocations()
 	l.spillOversizedInputs(stage)
-	stage.group = l.acquireGroup(stage)
+	stage.group = l.acquireWorkerGroup(stage)
 	job.openStages = append(job.openStages, stage)
 
 	// A merge's batches are known in advance.
@@ -128,7 +128,7 @@ func (l *Ledger) openStage(job *job, index int) {
 	for i := range durable.DoneRanges.List {
 		span := &durable.DoneRanges.List[i]
 		stage.freePositions.Subtract(span.From, span.To)
-		l.spillInlineGroup(stage, index, span, state.MaxInlineGroupBytes)
+		l.spillInlineOutputs(stage, index, span, state.MaxInlineGroupBytes)
 	}
 	l.restoreFailedBatches(stage)
 }
@@ -141,7 +141,7 @@ func (l *Ledger) restoreFailedBatches(stage *stage) {
 		batch.attemptsUsed = span.Value.AttemptsUsed
 		batch.firstFailedAt = l.now
 		batch.lastErr = attemptError{class: span.Value.Class, failure: span.Value.Detail}
-		batch.needsIsolation = span.Value.NeedsIsolation
+		batch.needsCrashIsolation = span.Value.NeedsCrashIsolation
 
 		// The range may be half of a split batch, which inherits the batch's failure without having run itself.
 		mayBeNewHalf := stage.job.allowsBadRecords() && batch.lastErr.class != model.ClassExpired
@@ -153,8 +153,8 @@ func (l *Ledger) restoreFailedBatches(stage *stage) {
 			batch.rerunForbidden = batch.isAtMostOnce() || span.Value.ExtraAttemptState == state.NoAttemptLeft
 		}
 		if host := span.Value.HostToAvoid; host != "" {
-			l.jobsWithFailures[stage.job.ID] = true
-			batch.blamedFailure = stage.hostBlame.RecordFailure(l.now, blame.Location{Host: host}, nil)
+			l.jobsWithFailedAttempts[stage.job.ID] = true
+			batch.failuresBlamedOnHosts = stage.hostBlame.RecordFailure(l.now, blame.WorkerLocation{Host: host}, nil)
 		}
 
 		if retry := span.Value.PostponedRetry; batch.canMakePostponedRetry(retry) {
@@ -165,12 +165,12 @@ func (l *Ledger) restoreFailedBatches(stage *stage) {
 	}
 }
 
-// releaseStage releases the ledger's resources for a stage that has ended.
-func (l *Ledger) releaseStage(stage *stage) {
+// releaseEndedStage releases the ledger's resources for a stage that has ended.
+func (l *Ledger) releaseEndedStage(stage *stage) {
 	l.endStageProcesses(stage)
-	l.releaseGroup(stage.group)
-	if stage.pipeline.jobWideGroup != nil {
-		l.releaseGroup(stage.pipeline.jobWideGroup)
+	l.releaseWorkerGroup(stage.group)
+	if stage.pipeline.jobWideWorkerGroup != nil {
+		l.releaseWorkerGroup(stage.pipeline.jobWideWorkerGroup)
 	}
 }
 
@@ -184,12 +184,12 @@ func (l *Ledger) requeueJob(job *job) {
 	}
 
 	for _, stage := range job.openStages {
-		if isLive && stage.isThrottled() {
-			l.tryRelaxThrottle(stage)
+		if isLive && stage.isThrottledByRateLimit() {
+			l.tryRelaxLeaseThrottle(stage)
 		}
 		isSchedulable := isLive && l.checkStageLeasable(stage).Kind == placement.OK && l.hasLeasableBatch(stage)
 		if isSchedulable && !stage.isSchedulable {
-			l.needsFleetPass = true // idle workers may take the new work
+			l.needsOfferToAllWorkers = true // idle workers may take the new work
 			if l.prefersWarmWorkers(stage) {
 				l.startWarmWorkerWait(stage)
 			}
@@ -200,42 +200,42 @@ func (l *Ledger) requeueJob(job *job) {
 	// The first schedulable stage determines the worker group in whose queue the job waits.
 	first := job.firstSchedulableStage()
 	hasWork := first != nil
-	if job.queue != nil && (!hasWork || job.queue.group != job.schedulingGroup(first)) {
+	if job.queue != nil && (!hasWork || job.queue.group != job.workerGroupForScheduling(first)) {
 		l.dequeueJob(job)
 	}
 	if hasWork && job.queue == nil {
-		l.enqueueJob(job, job.schedulingGroup(first))
+		l.enqueueJob(job, job.workerGroupForScheduling(first))
 	}
-	l.recordBottleneckWait(job)
-	if job.reservation != nil {
-		l.dropStaleReservation(job.reservation)
+	l.recordJobWaitReason(job)
+	if job.workerReservation != nil {
+		l.dropStaleReservation(job.workerReservation)
 	}
 }
 
 // hasLeasableBatch reports whether a stage has a batch that could be leased now.
 func (l *Ledger) hasLeasableBatch(stage *stage) bool {
 	_, _, hasFreeRange := l.firstFreeRange(stage)
-	return hasFreeRange || slices.ContainsFunc(stage.readyBatches, l.inLeasableRange) || l.needsExecutor(stage)
+	return hasFreeRange || slices.ContainsFunc(stage.readyBatches, l.inLeasableRange) || l.needsStreamExecutor(stage)
 }
 
-// isMovingFiles reports whether a worker has begun to move the job's files into place. That step can't be
+// isMovingOutputIntoPlace reports whether a worker has begun to move the job's files into place. That step can't be
 // cancelled, because the old output may be partly gone.
-func (j *job) isMovingFiles() bool {
-	return j.oldestStage().role == roleMoveFiles && j.oldestStage().hasBeenLeased()
+func (j *job) isMovingOutputIntoPlace() bool {
+	return j.oldestOpenStage().role == roleMoveFiles && j.oldestOpenStage().hasBeenLeased()
 }
 
 // hasBeenLeased reports whether a batch of the stage was leased, or may have been by a previous leader.
 func (s *stage) hasBeenLeased() bool {
 	wasLeased := func(span batching.Span[*batch]) bool { return span.Value.leasesGranted > 0 }
-	return s.withheldUpTo > 0 || slices.ContainsFunc(s.batches.List, wasLeased)
+	return s.heldBackAfterFailoverUpTo > 0 || slices.ContainsFunc(s.batches.List, wasLeased)
 }
 
-// recheckJob is the callback of most of a job's timers. It fails the job if its deadline has passed or a stage has too
+// failOrRequeueJob is the callback of most of a job's timers. It fails the job if its deadline has passed or a stage has too
 // many inputs. Otherwise it checks whether the job can run again.
-func (l *Ledger) recheckJob(job *job) {
+func (l *Ledger) failOrRequeueJob(job *job) {
 	deadline := job.Settings.Limits.GetDeadline().AsDuration()
 	isOverdue := deadline > 0 && l.now >= job.RunStartedAt().Add(deadline)
-	if isOverdue && !job.isMovingFiles() {
+	if isOverdue && !job.isMovingOutputIntoPlace() {
 		cause := note.MissedDeadline.New("deadline", deadline.String())
 		failure := &facts.JobFailure{Class: model.ClassKilledTime, Reason: cause.Text, ReasonNotes: []*pb.Note{cause}}
 		l.endJob(job, state.PhaseFailed, failure)
@@ -267,7 +267,7 @@ func (l *Ledger) endJob(job *job, phase state.Phase, failure *facts.JobFailure) 
 func (l *Ledger) newJobEndedFact(job *job, phase state.Phase, failure *facts.JobFailure) *facts.JobEnded {
 	return &facts.JobEnded{
 		At: int64(l.now), Job: uint64(job.ID), Phase: pb.JobState(phase), Failure: failure,
-		IsResumable: l.isResumable(job), SuspendsRetry: job.keepsRetryProgress(failure),
+		IsResumable: l.isResumable(job), SuspendsRetry: job.keepsDeadLetterRetryProgress(failure),
 		LastBatchNumber: job.lastBatchNumber,
 	}
 }
@@ -277,16 +277,16 @@ func (l *Ledger) isResumable(job *job) bool {
 	switch {
 	case job.IsResultConsumedOnRead(), job.PlanOnly:
 		return false
-	case job.oldestStage().isUnbounded():
+	case job.oldestOpenStage().isUnbounded():
 		// A stream can be continued only if it has a plan, which holds its start position and its column types.
 		return job.Plan != nil
 	case job.Settings.ContinuedJob != 0 && job.Plan == nil:
 		// The job continues an earlier job and has no plan yet. Retrying it would drop the earlier job's progress.
 		return false
-	case job.AwaitsUploads && job.ReopenedAt == 0:
+	case job.AwaitsUploads && job.LastRetriedAt == 0:
 		// A retry can't supply the missing uploads. Only a repeated submission can.
 		key := l.state.SubmissionKey(job.Settings.User, job.SubmissionKey)
-		return key != nil && !key.IsTemporary && !job.Settings.IsStream
+		return key != nil && !key.IsClientGenerated && !job.Settings.IsStream
 	case job.IsSendingResult():
 		// Sent messages can't be taken back, so keep the job's progress, even in a retry of dead letters.
 		return true
@@ -295,17 +295,17 @@ func (l *Ledger) isResumable(job *job) bool {
 		return false
 	}
 	// A job can't resume while it moves files into place, because its listing of the output folder would be stale.
-	return job.oldestStage().role != roleMoveFiles
+	return job.oldestOpenStage().role != roleMoveFiles
 }
 
-// keepsRetryProgress reports whether a running retry of dead letters would keep its progress if it failed now with the
+// keepsDeadLetterRetryProgress reports whether a running retry of dead letters would keep its progress if it failed now with the
 // given failure.
-func (j *job) keepsRetryProgress(failure *facts.JobFailure) bool {
+func (j *job) keepsDeadLetterRetryProgress(failure *facts.JobFailure) bool {
 	switch {
 	case j.ProgressBeforeRetry == nil:
 		// This is no retry of dead letters.
 		return false
-	case j.IsResultConsumedOnRead(), j.IsSendingResult(), j.oldestStage().role == roleMoveFiles:
+	case j.IsResultConsumedOnRead(), j.IsSendingResult(), j.oldestOpenStage().role == roleMoveFiles:
 		// isResumable decides these cases.
 		return false
 	case failure.WasInterrupted:
@@ -321,12 +321,12 @@ func (j *job) keepsRetryProgress(failure *facts.JobFailure) bool {
 // endInterruptedLocalJob ends a job that was still running when the previous process of a local run stopped. The caller
 // then continues the job with a retry, which allows changing the job before any batch runs.
 func (l *Ledger) endInterruptedLocalJob(job *job) {
-	isStream := job.Settings.IsStream || job.oldestStage().isUnbounded()
-	if isStream || job.oldestStage().role == roleMoveFiles || job.AwaitsUploads || job.PlanOnly {
+	isStream := job.Settings.IsStream || job.oldestOpenStage().isUnbounded()
+	if isStream || job.oldestOpenStage().role == roleMoveFiles || job.AwaitsUploads || job.PlanOnly {
 		return // leave the job running, because a retry could not continue it
 	}
 	usedOnlyAttempt := func(stage *stage) bool {
-		return stage.isAtMostOnce() && len(stage.durable.AtMostOnceStarts.List)+len(stage.durable.FailedRanges.List) > 0
+		return stage.isAtMostOnce() && len(stage.durable.StartedAtMostOnceBatches.List)+len(stage.durable.FailedRanges.List) > 0
 	}
 	if job.findStage(usedOnlyAttempt) != nil {
 		l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassExpired, Reason: reasonRerunForbidden, WasInterrupted: true})
@@ -338,19 +338,19 @@ func (l *Ledger) endInterruptedLocalJob(job *job) {
 // releaseEndedJob releases the leases and outputs of an ended job, and schedules its expiry.
 func (l *Ledger) releaseEndedJob(job *job) {
 	for _, stage := range job.openStages {
-		l.saveStageFindings(stage)
+		l.saveStageBottlenecks(stage)
 	}
 
 	l.cancelAllBatches(job, "the job has ended")
 	delete(l.liveJobs, job.ID)
 	l.archiveJobHistory(job)
-	l.counters.countEndedJob(job.PublicState())
+	l.counters.countEndedJob(job.ClientVisibleState())
 
 	l.requeueJob(job) // removes the job from its queue, now that it isn't live
 	for _, stage := range job.openStages {
-		l.releaseStage(stage)
+		l.releaseEndedStage(stage)
 	}
-	delete(l.jobsWithFailures, job.ID)
+	delete(l.jobsWithFailedAttempts, job.ID)
 	job.user.liveJobCount--
 	if job.user.liveJobCount == 0 {
 		delete(l.usersByName, job.user.name)
@@ -359,11 +359,11 @@ func (l *Ledger) releaseEndedJob(job *job) {
 	l.announceJobEnd(job.Job)
 	l.spillEndedJobOutputs(job.Job)
 	l.scheduleJobExpiry(l.defaultJobExpiry(job.Job))
-	l.adjustPrunableCount(job.Job, 1)
+	l.adjustPrunableJobCount(job.Job, 1)
 	l.pruneEndedJobs()
 
 	l.maybeSweepOrphanedTimers()
-	l.propagateEndToLinkedJobs(job)
+	l.propagateEndToBookmarkJobs(job)
 }
 
 // announceJobEnd announces a job's end, and deletes the outputs that the job no longer needs. Both happen once the end

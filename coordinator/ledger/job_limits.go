@@ -34,8 +34,8 @@ func (l *Ledger) stageBatchLimits(stage *stage) *pb.StepLimits {
 // configuredMaxAttempts returns the max_attempts setting that applies to the stage.
 func (s *stage) configuredMaxAttempts() uint32 { return s.job.MaxAttempts(s.limits) }
 
-// leasesAgainstConcurrency returns the number of leases that count against the stage's concurrency limit.
-func (s *stage) leasesAgainstConcurrency() int {
+// concurrencyLimitedLeaseCount returns the number of leases that count against the stage's concurrency limit.
+func (s *stage) concurrencyLimitedLeaseCount() int {
 	hasOwnLimit := (len(s.userSteps) > 0 && s.role != roleStream) || s.inPipeline()
 	if hasOwnLimit {
 		return s.leaseCount
@@ -45,7 +45,7 @@ func (s *stage) leasesAgainstConcurrency() int {
 
 func (s *stage) isAtConcurrencyLimit() bool {
 	limit := s.concurrencyLimit()
-	return limit > 0 && s.leasesAgainstConcurrency() >= limit
+	return limit > 0 && s.concurrencyLimitedLeaseCount() >= limit
 }
 
 // usesAllCores reports whether a stage without a concurrency limit already uses one slot for each of a worker's

@@ -14,7 +14,7 @@ import (
 //
 //   - A rateLimiter paces the calls. A worker requests permits before it calls the user's code, and the limiter
 //     grants one permit per interval, in the order of the requests.
-//   - A rateThrottle limits the stage's leases, so that calls that wait for permits don't occupy the whole fleet.
+//   - A leaseThrottle limits the stage's leases, so that calls that wait for permits don't occupy the whole fleet.
 
 // RateBurstWindow is how much unused time a rate limit can save up for later calls. It makes up for the round trips to
 // the workers, and it bounds the size of a burst.
@@ -74,7 +74,7 @@ func (l *Ledger) handlePermitsRequested(e PermitsRequested) {
 		return
 	}
 	limiter := job.rateLimiterForStep(e.Step)
-	if limiter == nil || !l.hasJobLeaseOn(job, l.fleet.GetInSession(e.Worker, e.Session)) {
+	if limiter == nil || !l.hasJobLeaseOn(job, l.fleet.GetIfSessionIsCurrent(e.Worker, e.Session)) {
 		return
 	}
 
@@ -90,19 +90,19 @@ func (l *Ledger) handlePermitsRequested(e PermitsRequested) {
 
 	// Round the burst window down to whole intervals, so that with a low rate, calls are always a full interval apart.
 	limiter.nextPermitAt = max(limiter.nextPermitAt, l.now.Add(-RateBurstWindow.Truncate(limiter.interval)))
-	l.grantDuePermits(job, e.Step)
+	l.grantDueRateLimitPermits(job, e.Step)
 }
 
-// grantDuePermits grants the permits that are due to the queued requests, in order. It sets a timer for the remaining
+// grantDueRateLimitPermits grants the permits that are due to the queued requests, in order. It sets a timer for the remaining
 // requests.
-func (l *Ledger) grantDuePermits(limited *job, step uint32) {
+func (l *Ledger) grantDueRateLimitPermits(limited *job, step uint32) {
 	limiter := &limited.stepRateLimiters[step]
 	limiter.nextPermitAt = max(limiter.nextPermitAt, l.now.Add(-RateBurstWindow))
 
 	for limiter.hasWaitingCall() && limiter.nextPermitAt <= l.now {
 		request := limiter.pendingRequests[0]
 		limiter.pendingRequests = limiter.pendingRequests[1:]
-		if !l.hasJobLeaseOn(limited, l.fleet.GetInSession(request.Worker, request.Session)) {
+		if !l.hasJobLeaseOn(limited, l.fleet.GetIfSessionIsCurrent(request.Worker, request.Session)) {
 			continue
 		}
 
@@ -118,54 +118,54 @@ func (l *Ledger) grantDuePermits(limited *job, step uint32) {
 	}
 
 	if limiter.hasWaitingCall() {
-		l.setJobTimer(limited, limiter.nextPermitAt, func(job *job) { l.grantDuePermits(job, step) })
+		l.setJobTimer(limited, limiter.nextPermitAt, func(job *job) { l.grantDueRateLimitPermits(job, step) })
 	}
 }
 
-// rateThrottle limits a stage with a rate to the leases that the rate can keep busy, because a call that waits for a
+// leaseThrottle limits a stage with a rate to the leases that the rate can keep busy, because a call that waits for a
 // permit holds its slot. The limit starts at one lease. It rises whenever a permit goes unused, and falls whenever a
 // lease ends while another call is waiting. For example, calls of 5 s at one call per second gain a lease each second,
 // until the first call ends and its slot can use the next permit.
-type rateThrottle struct {
-	limiters    []*rateLimiter // those of the stage's steps; without any, the stage is never throttled
-	extraLeases int            // how many leases the stage may have besides its first
-	// nextRaiseAt is the earliest time at which the limit may rise again, which gives the newest lease one interval to
+type leaseThrottle struct {
+	limiters           []*rateLimiter // those of the stage's steps; without any, the stage is never throttled
+	extraLeasesAllowed int            // how many leases the stage may have besides its first
+	// nextLimitIncreaseAt is the earliest time at which the limit may rise again, which gives the newest lease one interval to
 	// ask for its permit. It is 0 until that lease is granted.
-	nextRaiseAt  model.Time
-	timerFiresAt model.Time // when tryRelaxThrottle's latest timer fires
+	nextLimitIncreaseAt model.Time
+	timerFiresAt        model.Time // when tryRelaxLeaseThrottle's latest timer fires
 }
 
-// initThrottle finds the rate limiters that apply to a stage.
-func (s *stage) initThrottle() {
+// initLeaseThrottle finds the rate limiters that apply to a stage.
+func (s *stage) initLeaseThrottle() {
 	for _, step := range s.userSteps {
-		if r := s.job.rateLimiterForStep(step.JobStage); r != nil && s.runsSteps() {
-			s.throttle.limiters = append(s.throttle.limiters, r)
+		if r := s.job.rateLimiterForStep(step.JobStage); r != nil && s.runsPlanSteps() {
+			s.leaseThrottle.limiters = append(s.leaseThrottle.limiters, r)
 		}
 	}
 }
 
-// leasesWithSlots counts the stage's leases, apart from slot sharers.
-func (s *stage) leasesWithSlots() int {
+// slotHoldingLeaseCount counts the stage's leases, apart from slot sharers.
+func (s *stage) slotHoldingLeaseCount() int {
 	if s.sharesSlots() {
-		return len(s.slotOwners)
+		return len(s.slotOwnerLeases)
 	}
 	return s.leaseCount
 }
 
-// isThrottled reports whether the stage has all the slots that its rates need. A stream always needs its driver.
-func (s *stage) isThrottled() bool {
-	if len(s.throttle.limiters) == 0 || (s.role == roleStream && s.driverLease() == nil) {
+// isThrottledByRateLimit reports whether the stage has all the slots that its rates need. A stream always needs its driver.
+func (s *stage) isThrottledByRateLimit() bool {
+	if len(s.leaseThrottle.limiters) == 0 || (s.role == roleStream && s.driverLease() == nil) {
 		return false
 	}
-	return s.leasesWithSlots() > s.throttle.extraLeases
+	return s.slotHoldingLeaseCount() > s.leaseThrottle.extraLeasesAllowed
 }
 
 func (r *rateLimiter) hasWaitingCall() bool { return len(r.pendingRequests) > 0 }
 
-// permitUnusedAt returns when a permit counts as unused, unless another call asks for it first. At a high rate, permits
+// nextPermitCountsAsUnusedAt returns when a permit counts as unused, unless another call asks for it first. At a high rate, permits
 // become due while a worker's next request is still on its way, so that request gets half of the burst window to
 // arrive.
-func (r *rateLimiter) permitUnusedAt() model.Time {
+func (r *rateLimiter) nextPermitCountsAsUnusedAt() model.Time {
 	at := r.nextPermitAt.Add(RateBurstWindow.Truncate(r.interval) / 2)
 	if r.hasWaitingCall() {
 		return at.Add(r.interval)
@@ -173,33 +173,33 @@ func (r *rateLimiter) permitUnusedAt() model.Time {
 	return at
 }
 
-// tryRelaxThrottle allows a throttled stage one more lease if each of its rates has an unused permit. Otherwise it sets
+// tryRelaxLeaseThrottle allows a throttled stage one more lease if each of its rates has an unused permit. Otherwise it sets
 // a timer to check again.
-func (l *Ledger) tryRelaxThrottle(stage *stage) {
-	throttle := &stage.throttle
-	isNewLease := throttle.nextRaiseAt == 0
+func (l *Ledger) tryRelaxLeaseThrottle(stage *stage) {
+	throttle := &stage.leaseThrottle
+	isNewLease := throttle.nextLimitIncreaseAt == 0
 	for _, r := range throttle.limiters {
-		throttle.nextRaiseAt = max(throttle.nextRaiseAt, r.permitUnusedAt())
+		throttle.nextLimitIncreaseAt = max(throttle.nextLimitIncreaseAt, r.nextPermitCountsAsUnusedAt())
 		if isNewLease {
-			throttle.nextRaiseAt = max(throttle.nextRaiseAt, l.now.Add(r.interval))
+			throttle.nextLimitIncreaseAt = max(throttle.nextLimitIncreaseAt, l.now.Add(r.interval))
 		}
 	}
 
-	if throttle.nextRaiseAt <= l.now {
-		throttle.extraLeases = stage.leasesWithSlots()
-		throttle.nextRaiseAt = 0
-		l.needsFleetPass = true
+	if throttle.nextLimitIncreaseAt <= l.now {
+		throttle.extraLeasesAllowed = stage.slotHoldingLeaseCount()
+		throttle.nextLimitIncreaseAt = 0
+		l.needsOfferToAllWorkers = true
 	} else if throttle.timerFiresAt <= l.now {
-		throttle.timerFiresAt = throttle.nextRaiseAt
+		throttle.timerFiresAt = throttle.nextLimitIncreaseAt
 		l.setJobTimer(stage.job, throttle.timerFiresAt, l.requeueJob)
 	}
 }
 
-// tryTightenThrottle is called when a lease has ended. If a call is already waiting for the next permit, it prevents
+// tryTightenLeaseThrottle is called when a lease has ended. If a call is already waiting for the next permit, it prevents
 // the lease from being replaced.
-func (s *stage) tryTightenThrottle() {
-	if slices.ContainsFunc(s.throttle.limiters, (*rateLimiter).hasWaitingCall) {
-		s.throttle.extraLeases = max(s.leasesWithSlots()-1, 0)
+func (s *stage) tryTightenLeaseThrottle() {
+	if slices.ContainsFunc(s.leaseThrottle.limiters, (*rateLimiter).hasWaitingCall) {
+		s.leaseThrottle.extraLeasesAllowed = max(s.slotHoldingLeaseCount()-1, 0)
 	}
 }
 

@@ -47,7 +47,7 @@ func (l *Ledger) handleJobSubmitted(e JobSubmitted) *Response {
 	l.pruneSubmissionKeys()
 
 	job := l.startJob(l.state.Job(l.state.LastJobID))
-	job.firstStepNeeds = e.FirstStepNeeds
+	job.firstStepResourceNeeds = e.FirstStepNeeds
 	l.jobMemory.adjustForJob(job.Job, 1)
 	l.notifyJobChanged(job.ID)
 	return &Response{Job: job.ID}
@@ -62,7 +62,7 @@ func (l *Ledger) handleJobCancelled(e JobCancelled) ResponseCode {
 		return ResponseOK // a repeated request succeeds too
 	case job == nil:
 		return ResponseJobEnded
-	case job.isMovingFiles():
+	case job.isMovingOutputIntoPlace():
 		return ResponseMovingFiles
 	}
 	l.endJob(job, state.PhaseCancelled, &facts.JobFailure{Class: model.ClassCancelled, Reason: e.Reason})
@@ -104,13 +104,13 @@ func (l *Ledger) handleJobRetried(e JobRetried) ResponseCode {
 		return ResponseJobNotFound
 	case !job.Phase.HasEnded():
 		return ResponseJobRunning
-	case !job.CanReopen():
+	case !job.CanBeRetried():
 		return ResponseNothingToRetry
 	case job.SupersededBy != 0:
 		return ResponseJobSuperseded
 	case l.liveJobUsingBookmark(job.Settings) != 0:
 		return ResponseBookmarkInUse
-	case e.Revision != nil && !l.hasMemoryForRevision(job, e.Revision):
+	case e.Revision != nil && !l.hasMemoryForRevisedJob(job, e.Revision):
 		return ResponseMemoryFull
 	case !l.hasLiveJobCapacity(job.Settings.User):
 		return ResponseLimitReached
@@ -128,7 +128,7 @@ func (l *Ledger) handleJobRetried(e JobRetried) ResponseCode {
 	}
 	l.jobMemory.adjustForJob(job, 1)
 
-	l.adjustPrunableCount(job, -1)
+	l.adjustPrunableJobCount(job, -1)
 	delete(l.bottlenecksByJob, job.ID)
 	l.startJob(job)
 	l.notifyJobChanged(e.Job)
@@ -150,7 +150,7 @@ func (l *Ledger) handleWorkersCordoned(e WorkersCordoned) ResponseCode {
 		if worker := l.fleet.Get(id); worker != nil {
 			l.fleet.SetCordoned(worker, e.Cordoned)
 			l.notifyWorkerChanged(worker)
-			l.wakeWorker(worker)
+			l.markWorkerForLeaseOffer(worker)
 		}
 	}
 	l.recheckAllEligibility()

@@ -25,7 +25,7 @@ func requestsWiderTypes(o *workpb.Outcome) bool {
 // restart for a duplicate lease, whose failure doesn't count. Nor does it restart for a batch beyond a LIMIT, which
 // must not change the types of the result.
 func (ls *lease) mayRestartForWiderTypes() bool {
-	return !ls.isDuplicate && ls.batch.mayRestartJob() && !ls.batch.mayBeBeyondRowLimit()
+	return !ls.hasSpeculativeAttempts && ls.batch.mayRestartJob() && !ls.batch.mayBeBeyondRowLimit()
 }
 
 // endLeaseAndRestartJob ends an attempt whose outcome makes its job start again, and restarts the job.
@@ -50,12 +50,12 @@ func (l *Ledger) restartJob(job *job, fact *facts.JobRestarted) {
 
 	job.deadLettersSpilledUpTo = 0
 	job.resultSentUpTo = 0
-	job.migrations = nil
-	l.dropLosingCopies(job)
+	job.outputMigrations = nil
+	l.dropStaleShuffleCopies(job)
 	job.history.ResetForRestart()
 
-	l.updateOpenStages(job, job.openStages...)
-	l.needsFleetPass = true
+	l.releaseEndedAndStartNextStages(job, job.openStages...)
+	l.needsOfferToAllWorkers = true
 	l.requeueJob(job)
 	l.notifyJobChanged(job.ID)
 }

@@ -16,28 +16,28 @@ import (
 // A spill is asynchronous: the ledger emits SpillOutputs, and logs the new object when OutputSpilled arrives. The
 // second half of this file deletes outputs that a client has consumed or dropped.
 
-func (l *Ledger) spillGroupIfFull(stage *stage, at model.Position) {
+func (l *Ledger) spillInlineOutputsIfFull(stage *stage, at model.Position) {
 	done := &stage.durable.DoneRanges
 	if i := done.FirstEndingAfter(at); i < len(done.List) {
-		l.spillInlineGroup(stage, stage.index, &done.List[i], state.MaxInlineGroupBytes)
+		l.spillInlineOutputs(stage, stage.index, &done.List[i], state.MaxInlineGroupBytes)
 	}
 }
 
-// spillInlineGroup spills an inline group if it has at least minBytes, and is not being spilled already.
-func (l *Ledger) spillInlineGroup(stage *stage, stageIndex int, span *state.OutputSpan, minBytes int) {
+// spillInlineOutputs spills an inline group if it has at least minBytes, and is not being spilled already.
+func (l *Ledger) spillInlineOutputs(stage *stage, stageIndex int, span *state.OutputSpan, minBytes int) {
 	start := model.Range{Stage: stageIndex, From: span.From}
-	if span.Value.GetObject() != "" || len(span.Value.GetInlineData()) < max(minBytes, 1) || stage.spillsInProgress[start] {
+	if span.Value.GetObject() != "" || len(span.Value.GetInlineData()) < max(minBytes, 1) || stage.outputSpillsInProgress[start] {
 		return
 	}
-	if stage.spillsInProgress == nil {
-		stage.spillsInProgress = map[model.Range]bool{}
+	if stage.outputSpillsInProgress == nil {
+		stage.outputSpillsInProgress = map[model.Range]bool{}
 	}
-	stage.spillsInProgress[start] = true
-	l.emitSpill(stage.job.ID, stageIndex, span)
+	stage.outputSpillsInProgress[start] = true
+	l.emitSpillOutputsOrder(stage.job.ID, stageIndex, span)
 }
 
-// emitSpill orders the shell to write a span's inline data to an object.
-func (l *Ledger) emitSpill(id model.JobID, stageIndex int, span *state.OutputSpan) {
+// emitSpillOutputsOrder orders the shell to write a span's inline data to an object.
+func (l *Ledger) emitSpillOutputsOrder(id model.JobID, stageIndex int, span *state.OutputSpan) {
 	r := model.Range{Job: id, Stage: stageIndex, From: span.From, To: span.To}
 	l.emit(SpillOutputs{Range: r, Data: span.Value.GetInlineData()})
 }
@@ -69,7 +69,7 @@ func (l *Ledger) spillStageOutputs(id model.JobID, index int, durable *state.Sta
 	}
 	for i := range spans {
 		if span := &spans[i]; len(span.Value.GetInlineData()) > 0 {
-			l.emitSpill(id, index, span)
+			l.emitSpillOutputsOrder(id, index, span)
 		}
 	}
 }
@@ -80,7 +80,7 @@ func (l *Ledger) spillDeadLetters(job *job) {
 	for i := done.FirstEndingAfter(job.deadLettersSpilledUpTo); i < len(done.List); i++ {
 		if span := &done.List[i]; len(span.Value.GetInlineData()) >= state.MaxInlineGroupBytes {
 			job.deadLettersSpilledUpTo = span.To
-			l.emitSpill(job.ID, state.DeadLetterStage, span)
+			l.emitSpillOutputsOrder(job.ID, state.DeadLetterStage, span)
 		}
 	}
 }
@@ -95,7 +95,7 @@ func (l *Ledger) handleOutputSpilled(e OutputSpilled) {
 	}
 
 	// The new object is useless if the inline group has grown since it was spilled, or was spilled twice.
-	if !bytes.Equal(job.InlineData(e.Range), e.Data) {
+	if !bytes.Equal(job.InlineOutputData(e.Range), e.Data) {
 		if e.Range.Stage != state.DeadLetterStage && !l.state.ReferencesOutput(e.Range, e.Object) {
 			l.emitWhenDurable(DropObjects{Objects: []string{e.Object}})
 		}
@@ -105,7 +105,7 @@ func (l *Ledger) handleOutputSpilled(e OutputSpilled) {
 	l.logFact(&facts.OutputsPacked{Range: e.Range.Proto(), Object: e.Object})
 	if live := l.liveJobs[job.ID]; live != nil {
 		for _, stage := range live.openStages {
-			if stage.awaitsSpill {
+			if stage.awaitsInputSpill {
 				l.spillOversizedInputs(stage)
 			}
 		}
@@ -208,7 +208,7 @@ func (l *Ledger) retainConsumedResult(job *job, to model.Position) {
 
 	done := &stage.durable.DoneRanges
 	for i := done.FirstEndingAfter(job.resultRetainedUpTo - 1); i < len(done.List) && done.List[i].To <= to; i++ {
-		l.spillInlineGroup(stage, stage.index, &done.List[i], state.MaxInlineGroupBytes)
+		l.spillInlineOutputs(stage, stage.index, &done.List[i], state.MaxInlineGroupBytes)
 	}
 	job.resultRetainedUpTo = to
 }

@@ -12,15 +12,15 @@ import (
 // its default expiry, such a job is overdue, and is kept only while memory and the store have spare capacity. The
 // longer retention therefore never blocks new jobs for long. It ends as soon as the job can't be retried any more.
 
-// overdueJobMemoryDivisor limits the memory of all overdue jobs to a quarter of MaxJobMemoryBytes. One user may fill
+// pastRetentionMemoryDivisor limits the memory of all overdue jobs to a quarter of MaxJobMemoryBytes. One user may fill
 // half of MaxJobMemoryBytes, so every user has room left for new jobs.
-const overdueJobMemoryDivisor = 4
+const pastRetentionMemoryDivisor = 4
 
 // isKeptForRetry reports whether RetriableJobRetention applies to an ended job. A job's own retention has precedence,
 // and a job that a bookmark or a stream waits for doesn't expire at all.
 func isKeptForRetry(job *state.Job) bool {
-	hasOwnRule := job.Settings.Retention.AsDuration() > 0 || job.IsRetainedForBookmark() || job.IsStreamAwaitingRetry()
-	return job.CanReopen() && job.SupersededBy == 0 && !hasOwnRule
+	hasOwnRule := job.Settings.Retention.AsDuration() > 0 || job.RetainsIncrementalDeadLetters() || job.IsStreamAwaitingRetry()
+	return job.CanBeRetried() && job.SupersededBy == 0 && !hasOwnRule
 }
 
 // jobExpiresAt returns when an ended job will be forgotten, unless it is read again or is evicted.
@@ -34,10 +34,10 @@ func (l *Ledger) jobExpiresAt(job *state.Job) model.Time {
 // markStoreFull makes the next check of the overdue jobs free space in the store.
 func (l *Ledger) markStoreFull() { l.storeFullUntil = l.now.Add(retentionCheckInterval) }
 
-// evictOverdueJobs forgets the largest overdue jobs until the others fit in their memory. If the store is full, it also
+// evictJobsPastRetention forgets the largest overdue jobs until the others fit in their memory. If the store is full, it also
 // forgets the job with the largest outputs. It forgets only one such job, because the store frees the space later.
-func (l *Ledger) evictOverdueJobs(overdue []*state.Job) {
-	overdue = slices.DeleteFunc(overdue, func(job *state.Job) bool { return job.HasReaders })
+func (l *Ledger) evictJobsPastRetention(overdue []*state.Job) {
+	overdue = slices.DeleteFunc(overdue, func(job *state.Job) bool { return job.HasReadingClients })
 
 	if len(overdue) > 0 && l.now <= l.storeFullUntil {
 		l.storeFullUntil = 0
@@ -47,7 +47,7 @@ func (l *Ledger) evictOverdueJobs(overdue []*state.Job) {
 	}
 
 	slices.SortStableFunc(overdue, func(a, b *state.Job) int { return cmp.Compare(jobMemoryBytes(a), jobMemoryBytes(b)) })
-	bytesLeft := l.cfg.MaxJobMemoryBytes / overdueJobMemoryDivisor
+	bytesLeft := l.cfg.MaxJobMemoryBytes / pastRetentionMemoryDivisor
 	for _, job := range overdue {
 		bytesLeft -= jobMemoryBytes(job)
 		if bytesLeft < 0 {

@@ -41,32 +41,32 @@ type job struct {
 	deadLettersSpilledUpTo model.Position // dead letters up to here are being spilled
 	unloggedSlotTime       model.SlotTime // the slot time that is not logged yet
 	slotTimeLoggedAt       model.Time     // when the slot time was last logged
-	fleetIdleAtLastLog     time.Duration  // the ledger's total idle time at slotTimeLoggedAt
+	idleSlotTimeAtLastLog  time.Duration  // the ledger's total idle time at slotTimeLoggedAt
 	resultSentUpTo         model.Position // a read-once result is sent up to here
 	resultRetainedUpTo     model.Position // the sent outputs are kept in inline groups up to here
 
-	weightThousandths int64      // the job's scheduling weight, in thousandths
-	pendingCostNanos  int64      // the estimated cost of the job's active leases, in nanoseconds
-	waitingSince      model.Time // when the job was last queued or got a lease
+	weightThousandths    int64      // the job's scheduling weight, in thousandths
+	activeLeaseCostNanos int64      // the estimated cost of the job's active leases, in nanoseconds
+	awaitingLeaseSince   model.Time // when the job was last queued or got a lease
 
-	// firstStepNeeds is JobSubmitted.FirstStepNeeds. It serves only to avoid futile preemptions, so it isn't logged.
-	firstStepNeeds needs.Sum
+	// firstStepResourceNeeds is JobSubmitted.FirstStepNeeds. It serves only to avoid futile preemptions, so it isn't logged.
+	firstStepResourceNeeds needs.Sum
 
-	// reservation is the claim of one of the job's batches on a worker, or nil.
-	reservation      *workerReservation
-	stepLimits       jobspec.StepLimits
-	stepRateLimiters []rateLimiter // the rate limit of each step, parallel to stepLimits
-	cutOffAttempts   placement.LostAttempts
-	pendingFailure   *pendingFailure // a failure that will soon end the job, or nil
-	badHosts         []badHost       // the hosts that their pools should try last, the latest last
+	// workerReservation is the claim of one of the job's batches on a worker, or nil.
+	workerReservation        *workerReservation
+	stepLimits               jobspec.StepLimits
+	stepRateLimiters         []rateLimiter // the rate limit of each step, parallel to stepLimits
+	attemptsLostToWorkerExit placement.LostAttempts
+	pendingFailure           *pendingFailure // a failure that will soon end the job, or nil
+	badHosts                 []badHost       // the hosts that their pools should try last, the latest last
 
-	migrations      []*outputMigration // requests to the shuffle servers that a reader could not reach
-	unclaimedCopies []unclaimedShuffleCopy
+	outputMigrations       []*outputMigration // requests to the shuffle servers that a reader could not reach
+	unclaimedShuffleCopies []unclaimedShuffleCopy
 
 	lastUploadAt   model.Time // when the job's client last uploaded data
 	lastRunnableAt model.Time // when a worker last ran the job, or was able to run it
 
-	hasSignificantLinkWait bool // an attempt has waited noticeably for a network link; see recordLinkWait
+	hasSignificantNetworkWait bool // an attempt has waited noticeably for a network link; see recordNetworkWait
 
 	history              *history.History
 	wantedSlotsSampledAt model.Time // when the job's wanted slots were last sampled for its timeline
@@ -76,75 +76,75 @@ type job struct {
 type stage struct {
 	job   *job
 	index int // the stage number used in the ranges of this stage's leases
-	// targetStageIndex is the number of the open stage. For a merge, this is the stage that will read the merged
+	// indexOrMergeConsumerIndex is the number of the open stage. For a merge, this is the stage that will read the merged
 	// outputs.
-	targetStageIndex int
-	isSchedulable    bool // the stage had a batch to lease when requeueJob last ran
-	leaseCount       int  // number of active leases
-	role             stageRole
-	group            *workerGroup
-	needs            needs.Sum // the resources that each lease needs
-	durable          *state.Stage
-	plan             *workpb.StagePlan // nil for planning
-	userSteps        []*workpb.Step    // the stage's programs and functions
-	limits           *pb.StepLimits    // the limits of the stage's batches
-	layout           *batching.Layout  // set if the stage's positions locate records
-	upstreamReads    []*workpb.StageRead
-	inputSizes       batching.ExchangeInput // the sizes of the outputs that the stage reads
+	indexOrMergeConsumerIndex int
+	isSchedulable             bool // the stage had a batch to lease when requeueJob last ran
+	leaseCount                int  // number of active leases
+	role                      stageRole
+	group                     *workerGroup
+	needs                     needs.Sum // the resources that each lease needs
+	durable                   *state.Stage
+	plan                      *workpb.StagePlan // nil for planning
+	userSteps                 []*workpb.Step    // the stage's programs and functions
+	limits                    *pb.StepLimits    // the limits of the stage's batches
+	layout                    *batching.Layout  // set if the stage's positions locate records
+	upstreamReads             []*workpb.StageRead
+	inputSizes                batching.ExchangeInput // the sizes of the outputs that the stage reads
 	// inputsByPosition maps positions to inputs, if the stage's positions are the records of earlier stages.
 	inputsByPosition batching.Spans[*state.OutputSpan]
 	freePositions    batching.PositionSet // positions that are not cut yet
 	batches          batching.Spans[*batch]
-	duplicateLeases  []*lease             // leases whose ranges are also being processed by speculative attempts
+	speculatedLeases []*lease             // leases whose ranges are also being processed by speculative attempts
 	speculatedRanges batching.PositionSet // ranges that have had a speculative attempt; each gets only one
 	readyBatches     []*batch             // the batches in batchReady, by position
 
-	// withheldUpTo is the position up to which the previous leader may have granted leases. It is 0
+	// heldBackAfterFailoverUpTo is the position up to which the previous leader may have granted leases. It is 0
 	// once that leader's workers have reported.
-	withheldUpTo       model.Position
-	ineligibilities    ineligibilityList    // workers that can't run the stage
-	requiredFacts      uint64               // the number of facts that the stage's leases depend on
-	highWaterIncreases []highWaterIncrease  // this leader's LeaseHighWaterSet facts, ascending; about 16
-	spillsInProgress   map[model.Range]bool // the start positions of the inline groups that are being spilled into objects
-	awaitsSpill        bool                 // the inputs are too large for a lease until they are spilled
-	hasTooManyInputs   bool                 // the stage reads more than MaxOutputsReadPerStage outputs
-	wasRebalanced      bool                 // the stage was cut again for idle slots; see stage_rebalance.go
+	heldBackAfterFailoverUpTo model.Position
+	ineligibilities           ineligibilityList        // workers that can't run the stage
+	factsRequiredByLeases     uint64                   // the number of facts that the stage's leases depend on
+	leaseHighWaterIncreases   []leaseHighWaterIncrease // this leader's LeaseHighWaterSet facts, ascending; about 16
+	outputSpillsInProgress    map[model.Range]bool     // the start positions of the inline groups that are being spilled into objects
+	awaitsInputSpill          bool                     // the inputs are too large for a lease until they are spilled
+	hasTooManyInputs          bool                     // the stage reads more than MaxOutputsReadPerStage outputs
+	wasRebalanced             bool                     // the stage was cut again for idle slots; see stage_rebalance.go
 
 	speed             speedEstimate
 	costs             stageCosts
-	bottleneckMeter   bottleneck.StageMetrics
-	callBatchSizer    batching.CallSizer
+	bottleneckMetrics bottleneck.StageMetrics
+	callBatchSizer    batching.CallBatchSizer
 	recordsReturnedAt model.Time // when a lease last gave back some of its positions
-	// alreadyCalledPositions holds the positions that the user's code has seen in attempts whose results were
+	// positionsSeenByUserCode holds the positions that the user's code has seen in attempts whose results were
 	// discarded.
-	alreadyCalledPositions batching.PositionSet
-	// firstFatalBadBatch is the first bad record that will fail the job, unless a LIMIT is reached before that record.
+	positionsSeenByUserCode batching.PositionSet
+	// firstFatalBadRecordBatch is the first bad record that will fail the job, unless a LIMIT is reached before that record.
 	// It may be nil.
-	firstFatalBadBatch    *batch
-	firstFailedInvocation *facts.JobFailure // describes the first failed invocation that this leader has seen; may be nil
-	// slotOwners are the leases that share their slots with slot sharers. The first slot owner gets the next slot
+	firstFatalBadRecordBatch *batch
+	firstFailedInvocation    *facts.JobFailure // describes the first failed invocation that this leader has seen; may be nil
+	// slotOwnerLeases are the leases that share their slots with slot sharers. The first slot owner gets the next slot
 	// sharer.
-	slotOwners []*lease
+	slotOwnerLeases []*lease
 
-	throttle      rateThrottle
+	leaseThrottle leaseThrottle
 	breaker       circuitBreaker
 	diskFullPause diskFullPause
-	hostBlame     *blame.HostTracker
+	hostBlame     *blame.HostFailureTracker
 	// lastEligibleWorker is the worker that hasEligibleWorker has found last, or nil.
-	lastEligibleWorker    *workers.Worker
-	mayHaveSuspectBatches bool       // some batch may be in the phase batchSuspect
-	lastSuccessAt         model.Time // the time of the last success
-	streamStatusText      string     // a stream's status, as last reported by any of its leases
+	lastEligibleWorker          *workers.Worker
+	mayHaveOutageSuspectBatches bool       // some batch may be in the phase batchOutageSuspect
+	lastSuccessAt               model.Time // the time of the last success
+	streamStatusText            string     // a stream's status, as last reported by any of its leases
 
 	streamStatus *pb.StreamStatus // a stream's latest status report; see recordStreamStatus
-	executors    executorSet
+	executors    streamExecutorSet
 	pipeline     pipelineState
 
 	knownMinBatchDuration time.Duration // the highest lower bound on a batch's duration
 	totalWorkTime         time.Duration // the total duration of the batches finished under this leader
-	// totalSharedLinkWait is the part of that duration that was spent on a shared link. More workers can't shorten it.
-	totalSharedLinkWait  time.Duration
-	permittedCallsByStep map[uint32]int // how many calls this leader has permitted, for each step
+	// totalSharedNetworkWait is the part of that duration that was spent on a shared link. More workers can't shorten it.
+	totalSharedNetworkWait time.Duration
+	permittedCallsByStep   map[uint32]int // how many calls this leader has permitted, for each step
 }
 
 // lease is a worker's right to attempt a batch.
@@ -161,38 +161,38 @@ type lease struct {
 	shufflePartner *workpb.ShuffleServer // nil if the output goes to the store, or if the lease was adopted
 	// timeSliceEndsAt is when the time slice of the lease's reused process ends. It is 0 if the lease starts a new
 	// process.
-	timeSliceEndsAt    model.Time
-	estimatedCostNanos int64         // the estimated work charged to the job, in nanoseconds
-	timeout            time.Duration // the attempt's time limit; 0 for none
-	callStartWindow    time.Duration // how long the batch may start new calls; see Lease.call_start_window
-	hasSlot            bool          // the lease has a slot, judging by the grant order
-	startedAt          model.Time    // when the lease got its slot
-	isStartConfirmed   bool          // the worker has reported that the lease has started
+	timeSliceEndsAt      model.Time
+	estimatedCostNanos   int64         // the estimated work charged to the job, in nanoseconds
+	timeout              time.Duration // the attempt's time limit; 0 for none
+	timeLimitForNewCalls time.Duration // how long the batch may start new calls; see Lease.call_start_window
+	hasSlot              bool          // the lease has a slot, judging by the grant order
+	startedAt            model.Time    // when the lease got its slot
+	isStartConfirmed     bool          // the worker has reported that the lease has started
 	// hasWorkerToItself is true if the batch is isolated, and the worker has had no other lease since this lease
 	// started.
 
-	hasWorkerToItself bool
-	isDuplicate       bool // speculative attempts also process the lease's range
+	hasWorkerToItself      bool
+	hasSpeculativeAttempts bool // speculative attempts also process the lease's range
 
 	lastProgress         *workpb.Progress     // the last reported progress, or nil
 	slowRecord           string               // the slow record named in the last progress report
 	runningPrograms      []*pb.RunningProgram // the running programs in the last progress report
 	reportedFractionDone float32              // the fraction done, according to the last progress report
 	lastProgressAt       model.Time           // when the reported progress last changed
-	ageAtLastProgress    time.Duration        // the lease's ageExcludingLinkWait at lastProgressAt
-	linkWait             linkWaitReport
+	ageAtLastProgress    time.Duration        // the lease's ageExcludingNetworkWait at lastProgressAt
+	networkWait          networkWaitReport
 	nextRecallAt         model.Time // the earliest time of the lease's next recall
 
-	// wasReadopted is true if the lease ended earlier in this term and was adopted again. Its failure has already
+	// wasAdoptedAfterEnding is true if the lease ended earlier in this term and was adopted again. Its failure has already
 	// been counted.
-	wasReadopted bool
+	wasAdoptedAfterEnding bool
 	// unsentGrantSession is the session to which the lease's grant has yet to be sent, or 0; see
 	// lease_unsent_grants.go.
 	unsentGrantSession model.SessionID
 
 	historyAttempt history.Attempt
-	// ranBeforeAdoption is true if the lease was adopted while it was running, and has not reported progress since.
-	ranBeforeAdoption bool
+	// awaitsProgressSinceAdoption is true if the lease was adopted while it was running, and has not reported progress since.
+	awaitsProgressSinceAdoption bool
 	// outcome is the outcome that ends the lease. It is nil if that outcome is refused.
 	outcome *workpb.Outcome
 }
@@ -210,7 +210,7 @@ func (l *Ledger) jobLeases(job *job) (leases []*lease) {
 
 // activeLeases returns a stage's leases, in no order.
 func (s *stage) activeLeases() []*lease {
-	leases := slices.Concat(s.duplicateLeases, s.executors.leases)
+	leases := slices.Concat(s.speculatedLeases, s.executors.leases)
 	for _, span := range s.batches.List {
 		if batch := span.Value; batch.phase == batchLeased {
 			leases = append(leases, batch.lease)

@@ -37,10 +37,10 @@ func (l *Ledger) keyExpiresAt(k *state.SubmissionKey) model.Time {
 	switch {
 	case k.JobForgottenAt == 0:
 		return model.Never
-	case k.IsTemporary:
+	case k.IsClientGenerated:
 		return k.JobForgottenAt.Add(l.cfg.TemporaryKeyRetention)
 	}
-	return k.JobForgottenAt.Add(l.cfg.KeyRetention)
+	return k.JobForgottenAt.Add(l.cfg.SubmissionKeyRetention)
 }
 
 // pruneSubmissionKeys enforces MaxSubmissionKeys, the limit on the submission keys of forgotten jobs. It drops
@@ -63,7 +63,7 @@ func (l *Ledger) pruneSubmissionKeys() {
 		switch {
 		case k.JobForgottenAt == 0:
 			continue
-		case k.IsTemporary:
+		case k.IsClientGenerated:
 			temporary = append(temporary, rankedKey{key: k, newerKeyCount: temporaryCountByUser[k.User]})
 			temporaryCountByUser[k.User]++
 		default:

@@ -20,17 +20,17 @@ import (
 // workerLoad is the ledger's scheduling state for one worker. Its leases are in grant order.
 type workerLoad struct {
 	leases             []*lease
-	groups             []*workerGroup     // the groups that the worker is a member of
-	nextCheckAt        model.Time         // when the worker's next timer fires
+	workerGroups       []*workerGroup     // the groups that the worker is a member of
+	nextTimerAt        model.Time         // when the worker's next timer fires
 	reservation        *workerReservation // nil if the worker is not reserved
-	driverReservations []driverReservation
-	driverCount        int           // how many of the leases are drivers
+	driverReservations []streamDriverReservation
+	streamDriverCount  int           // how many of the leases are drivers
 	idleProcesses      []idleProcess // the worker's idle processes, oldest first
-	// wholeWorkerCooldownEndsAt is set when a whole-worker batch is preempted on this worker. Until that time, other
+	// wholeWorkerBatchesYieldUntil is set when a whole-worker batch is preempted on this worker. Until that time, other
 	// batches of the same priority go first. Otherwise the preempted batch would take the worker back at once.
-	wholeWorkerCooldownEndsAt model.Time
-	// isQueueingPaused stops the ledger from queueing leases at the worker, until the worker has a free slot again.
-	isQueueingPaused bool
+	wholeWorkerBatchesYieldUntil model.Time
+	// isLeaseQueueingPaused stops the ledger from queueing leases at the worker, until the worker has a free slot again.
+	isLeaseQueueingPaused bool
 	// recentFailures holds the latest failed attempts, the newest first. They are only for display.
 	recentFailures []placement.FailedAttempt
 }
@@ -38,29 +38,29 @@ type workerLoad struct {
 // registerLease creates a lease, either new or adopted, and accounts for it.
 func (l *Ledger) registerLease(batch *batch, worker *workers.Worker, fence model.Fence, slots int) *lease {
 	lease := &lease{
-		fence:           fence,
-		batch:           batch,
-		kind:            batch.kind,
-		worker:          worker,
-		grantedAt:       l.now,
-		slots:           slots,
-		timeout:         l.attemptTimeout(batch),
-		callStartWindow: l.callStartWindow(batch, worker),
+		fence:                fence,
+		batch:                batch,
+		kind:                 batch.kind,
+		worker:               worker,
+		grantedAt:            l.now,
+		slots:                slots,
+		timeout:              l.attemptTimeout(batch),
+		timeLimitForNewCalls: l.timeLimitForNewCalls(batch, worker),
 	}
 	switch {
-	case lease.isSlotSharer(): // has no slot to wait for
+	case lease.sharesSlot(): // has no slot to wait for
 		lease.hasSlot = true
 		lease.startedAt = l.now
 		l.recordStartInHistory(lease)
-	case lease.isExecutor():
-		l.addExecutor(lease)
+	case lease.isStreamExecutor():
+		l.addStreamExecutor(lease)
 	case batch.mayShareSlot():
 		l.addSlotOwner(lease)
 	}
 
 	expectedDuration := max(batch.estimatedDuration(worker), l.cfg.BatchSizing.MinDuration)
 	lease.estimatedCostNanos = int64(expectedDuration) * int64(slots)
-	lease.hasWorkerToItself = batch.needsIsolation && worker.LeaseCount == 0
+	lease.hasWorkerToItself = batch.needsCrashIsolation && worker.LeaseCount == 0
 
 	batch.setPhase(batchLeased)
 	batch.lease = lease
@@ -70,7 +70,7 @@ func (l *Ledger) registerLease(batch *batch, worker *workers.Worker, fence model
 	l.addToWorkerLoad(lease)
 
 	job := batch.stage.job
-	if r := job.reservation; r != nil && r.isUsableBy(batch) && !lease.isSlotSharer() {
+	if r := job.workerReservation; r != nil && r.isUsableBy(batch) && !lease.sharesSlot() {
 		l.releaseReservation(r) // it has served its purpose
 	}
 	chargeLeaseUsage(lease, l.now)
@@ -90,14 +90,14 @@ func (l *Ledger) addToWorkerLoad(lease *lease) {
 	}
 	load.leases = append(load.leases, lease)
 	l.recordWarmWorker(lease.batch.stage, worker)
-	if lease.isDriver() {
-		load.driverCount++
-		l.needsFleetPass = true // other workers may now get the stream's executors
+	if lease.isStreamDriver() {
+		load.streamDriverCount++
+		l.needsOfferToAllWorkers = true // other workers may now get the stream's executors
 	}
 
 	l.markLeasesRunning(worker)
 	if lease.hasSlot {
-		load.isQueueingPaused = false
+		load.isLeaseQueueingPaused = false
 	}
 	l.fleet.OccupySlots(worker, lease.slots)
 	l.updateBackloggedWorkers(worker)
@@ -114,7 +114,7 @@ func chargeLeaseUsage(lease *lease, now model.Time) {
 	job.user.leasedSlots += lease.slots
 
 	// The job is no longer waiting.
-	job.waitingSince = now
+	job.awaitingLeaseSince = now
 	job.lastRunnableAt = now
 	share := job.fairShare
 	if share.awaitsPreemptedSlot {
@@ -123,9 +123,9 @@ func chargeLeaseUsage(lease *lease, now model.Time) {
 	}
 
 	// Leave the estimates for active leases out of the share's clock, because they will still be corrected.
-	pendingVirtualTime := float64(job.pendingCostNanos) / float64(job.weightThousandths)
+	pendingVirtualTime := float64(job.activeLeaseCostNanos) / float64(job.weightThousandths)
 	share.lastServedVirtualTime = max(share.lastServedVirtualTime, job.virtualTime-pendingVirtualTime)
-	job.pendingCostNanos += lease.estimatedCostNanos
+	job.activeLeaseCostNanos += lease.estimatedCostNanos
 	job.chargeVirtualTime(lease.estimatedCostNanos)
 }
 
@@ -160,8 +160,8 @@ func (load *workerLoad) removeLease(lease *lease) {
 	copy(load.leases[1:], load.leases[:i])
 	load.leases[0] = nil
 	load.leases = load.leases[1:]
-	if lease.isDriver() {
-		load.driverCount--
+	if lease.isStreamDriver() {
+		load.streamDriverCount--
 	}
 }
 
@@ -169,7 +169,7 @@ func (load *workerLoad) removeLease(lease *lease) {
 func (l *Ledger) releaseLeaseUsage(lease *lease) {
 	job := lease.batch.stage.job
 	if job.user.isAtQuota() {
-		l.needsFleetPass = true
+		l.needsOfferToAllWorkers = true
 		// Restart the user's waiting time, because time spent at the quota must not lead to a preemption.
 		for _, share := range job.user.sharesByPriority {
 			l.resetPreemptionWait(share)
@@ -177,7 +177,7 @@ func (l *Ledger) releaseLeaseUsage(lease *lease) {
 	}
 
 	lease.batch.stage.leaseCount--
-	lease.batch.stage.tryTightenThrottle()
+	lease.batch.stage.tryTightenLeaseThrottle()
 	job.leaseCount--
 	job.user.leasedSlots -= lease.slots
 	if lease.hasSlot {
@@ -186,7 +186,7 @@ func (l *Ledger) releaseLeaseUsage(lease *lease) {
 	}
 
 	actualCostNanos := int64(lease.slotTime(l.now.Sub(lease.grantedAt)))
-	job.pendingCostNanos -= lease.estimatedCostNanos
+	job.activeLeaseCostNanos -= lease.estimatedCostNanos
 	job.chargeVirtualTime(actualCostNanos - lease.estimatedCostNanos)
 }
 
@@ -198,9 +198,9 @@ func (ls *lease) slotTime(elapsed time.Duration) time.Duration {
 // takeUnloggedSlotTime returns the slot time that the job has used since it was last logged, and resets that counter.
 func (l *Ledger) takeUnloggedSlotTime(job *job) *pb.SlotTime {
 	unlogged := job.unloggedSlotTime
-	unlogged.Idle = l.totalIdleSlotTime - job.fleetIdleAtLastLog
+	unlogged.Idle = l.totalIdleSlotTime - job.idleSlotTimeAtLastLog
 	job.unloggedSlotTime = model.SlotTime{}
-	job.fleetIdleAtLastLog = l.totalIdleSlotTime
+	job.idleSlotTimeAtLastLog = l.totalIdleSlotTime
 	job.slotTimeLoggedAt = l.now
 	return unlogged.Proto()
 }

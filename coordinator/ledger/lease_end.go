@@ -59,25 +59,25 @@ func (l *Ledger) endLease(lease *lease, cause leaseEndCause, reason string) {
 
 	l.recordEndInHistory(lease, cause, reason)
 	delete(l.leasesByFence, lease.fence)
-	job.recordUnclaimedCopy(lease)
+	job.recordUnclaimedShuffleCopy(lease)
 	l.loadsByWorker[worker].removeLease(lease)
 	l.removeSlotOwner(lease)
 	l.markLeasesRunning(worker)
-	if lease.isDuplicate {
-		batch.stage.duplicateLeases = removeElement(batch.stage.duplicateLeases, lease)
+	if lease.hasSpeculativeAttempts {
+		batch.stage.speculatedLeases = removeElement(batch.stage.speculatedLeases, lease)
 	} else {
 		batch.setPhase(batchUndecided)
 	}
 
 	l.fleet.ReleaseSlots(worker, lease.slots)
 	l.updateBackloggedWorkers(worker)
-	l.wakeWorker(worker)
+	l.markWorkerForLeaseOffer(worker)
 	l.releaseLeaseUsage(lease)
 	if !wasQueued {
 		batch.stage.hostBlame.RecordLeaseEnd(l.now, worker.Host)
 	}
-	if !wasQueued && !lease.isDuplicate {
-		l.recordCutOffAttempt(lease, cause)
+	if !wasQueued && !lease.hasSpeculativeAttempts {
+		l.recordAttemptLostToWorkerExit(lease, cause)
 	}
 
 	if hasExpired {
@@ -103,20 +103,20 @@ func (l *Ledger) resolveEndedAttempt(lease *lease, cause leaseEndCause, reason s
 	slotTime := lease.slotTime(l.now.Sub(lease.grantedAt))
 
 	switch {
-	case lease.isExecutor():
-		l.removeExecutor(lease, cause)
+	case lease.isStreamExecutor():
+		l.removeStreamExecutor(lease, cause)
 	case cause == endReported:
 		// The caller handles the outcome.
 
 	// The range is no longer needed, so only the wasted time remains to be counted.
 	case cause == endSuperseded && wasQueued:
 		// No time was spent.
-	case cause == endSuperseded && lease.isDuplicate:
+	case cause == endSuperseded && lease.hasSpeculativeAttempts:
 		job.unloggedSlotTime.Speculated += slotTime
 	case cause == endSuperseded:
 		job.unloggedSlotTime.Discarded += slotTime
 
-	case lease.isDuplicate:
+	case lease.hasSpeculativeAttempts:
 		// The speculative attempts are responsible for the range.
 
 	// A batch that must not run twice is leased again only if it certainly never started.
@@ -168,9 +168,9 @@ const endOfInput = model.Position(1 << 62)
 // the range extends to endOfInput, a stream's executors are ended too.
 func (l *Ledger) cancelRange(stage *stage, from, to model.Position, reason string) {
 	if to == endOfInput {
-		l.endExecutors(stage, reason)
+		l.endStreamExecutors(stage, reason)
 	}
-	for _, lease := range slices.Clone(stage.duplicateLeases) {
+	for _, lease := range slices.Clone(stage.speculatedLeases) {
 		if lease.batch.from < to && from < lease.batch.to {
 			l.endLease(lease, endSuperseded, reason)
 		}

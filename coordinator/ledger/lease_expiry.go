@@ -12,13 +12,13 @@ import (
 // leaseExpiresAt returns when a lease expires. If the leader was suspended, the time counts from its resumption,
 // because it couldn't receive heartbeats meanwhile.
 func (l *Ledger) leaseExpiresAt(lease *lease) model.Time {
-	return max(lease.grantedAt, lease.worker.LeasesRenewedAt, l.resumedAt).Add(l.cfg.Fleet.LeaseDuration)
+	return max(lease.grantedAt, lease.worker.LeasesRenewedAt, l.resumedFromFreezeAt).Add(l.cfg.Fleet.LeaseDuration)
 }
 
-// absenceDeadline returns the time after which an absent worker is no longer expected to return. It returns Never for a
+// reconnectDeadline returns the time after which an absent worker is no longer expected to return. It returns Never for a
 // worker that is not absent.
-func (l *Ledger) absenceDeadline(worker *workers.Worker) model.Time {
-	if worker.IsAttached || !worker.IsExpected {
+func (l *Ledger) reconnectDeadline(worker *workers.Worker) model.Time {
+	if worker.IsAttached || !worker.IsAttachedOrMayReturn {
 		return model.Never
 	}
 	return worker.DisconnectedAt.Add(l.cfg.Fleet.ReconnectTimeout)
@@ -39,12 +39,12 @@ func (l *Ledger) scheduleWorkerCheck(worker *workers.Worker) {
 	}
 
 	// If the deadline has passed but the worker still has leases, the end of a lease triggers the next check.
-	if deadline := l.absenceDeadline(worker); deadline > l.now || worker.LeaseCount == 0 {
+	if deadline := l.reconnectDeadline(worker); deadline > l.now || worker.LeaseCount == 0 {
 		next = min(next, deadline)
 	}
 
-	if next < load.nextCheckAt {
-		load.nextCheckAt = next
+	if next < load.nextTimerAt {
+		load.nextTimerAt = next
 		l.setTimer(next, func() { l.handleWorkerTimer(worker) })
 	}
 }
@@ -56,7 +56,7 @@ func (l *Ledger) handleWorkerTimer(worker *workers.Worker) {
 	if load == nil {
 		return
 	}
-	load.nextCheckAt = model.Never
+	load.nextTimerAt = model.Never
 
 	hasExpired := func(lease *lease) bool { return l.leaseExpiresAt(lease) <= l.now }
 	l.endMatchingLeases(worker, hasExpired, func(lease *lease) {
@@ -67,7 +67,7 @@ func (l *Ledger) handleWorkerTimer(worker *workers.Worker) {
 	if worker.NextLivenessCheckAt() <= l.now {
 		l.handleLivenessChange(worker)
 	}
-	if l.absenceDeadline(worker) <= l.now && worker.LeaseCount == 0 {
+	if l.reconnectDeadline(worker) <= l.now && worker.LeaseCount == 0 {
 		l.recordVanishedWorker(worker)
 		l.forgetWorker(worker)
 		return

@@ -55,9 +55,9 @@ type jobQueue struct {
 	group     *workerGroup
 }
 
-// getOrCreateShare returns the share to which a new job belongs. It creates the share and the user's entry if
+// getOrCreateFairShare returns the share to which a new job belongs. It creates the share and the user's entry if
 // necessary.
-func (l *Ledger) getOrCreateShare(job *job) *fairShare {
+func (l *Ledger) getOrCreateFairShare(job *job) *fairShare {
 	name := job.Settings.User
 	owner := l.usersByName[name]
 	if owner == nil {
@@ -115,7 +115,7 @@ func (l *Ledger) queuedJobsForWorker(worker *workers.Worker) iter.Seq[*job] {
 		// Merge the queues without modifying them. Each queue is a binary heap, so the next job is always the root of a
 		// queue or a child of a job that has been yielded. The frontier contains exactly those jobs.
 		frontier := &l.jobOrderScratchHeap
-		for _, group := range l.loadsByWorker[worker].groups {
+		for _, group := range l.loadsByWorker[worker].workerGroups {
 			for _, queue := range group.jobQueues {
 				if !queue.fairShare.user.isAtQuota() {
 					heap.Push(frontier, queue.items[0])
@@ -146,13 +146,13 @@ func (s *fairShare) hasSuitableWorker() bool {
 
 // hasSchedulableJobs reports whether any queued job could use a free slot.
 func (l *Ledger) hasSchedulableJobs() bool {
-	return slices.ContainsFunc(l.waitingShares, func(s *fairShare) bool { return !s.user.isAtQuota() && s.hasSuitableWorker() })
+	return slices.ContainsFunc(l.fairSharesWithQueuedJobs, func(s *fairShare) bool { return !s.user.isAtQuota() && s.hasSuitableWorker() })
 }
 
 // hasJobsForCPUWorkers is like hasSchedulableJobs, for a free slot on a worker without GPUs.
 func (l *Ledger) hasJobsForCPUWorkers() bool {
 	suitsCPUWorker := func(q *jobQueue) bool { return q.group.hadCPUMember }
-	return slices.ContainsFunc(l.waitingShares, func(s *fairShare) bool {
+	return slices.ContainsFunc(l.fairSharesWithQueuedJobs, func(s *fairShare) bool {
 		return !s.user.isAtQuota() && slices.ContainsFunc(s.queues, suitsCPUWorker)
 	})
 }
@@ -174,14 +174,14 @@ func (s *fairShare) virtualTimeOnEnqueue(g *workerGroup) float64 {
 func (l *Ledger) enqueueJob(queued *job, group *workerGroup) {
 	share := queued.fairShare
 	if len(share.queues) == 0 {
-		l.waitingShares = append(l.waitingShares, share)
+		l.fairSharesWithQueuedJobs = append(l.fairSharesWithQueuedJobs, share)
 	}
 	if !share.hasSuitableWorker() {
 		l.resetPreemptionWait(share)
 	}
 
 	queued.virtualTime = max(queued.virtualTime, share.virtualTimeOnEnqueue(group))
-	queued.waitingSince = l.now
+	queued.awaitingLeaseSince = l.now
 
 	if i := slices.IndexFunc(share.queues, func(q *jobQueue) bool { return q.group == group }); i >= 0 {
 		queued.queue = share.queues[i]
@@ -194,7 +194,7 @@ func (l *Ledger) enqueueJob(queued *job, group *workerGroup) {
 
 	queued.queueIndex = queued.queue.Len()
 	heap.Push(queued.queue, queued)
-	l.needsFleetPass = true
+	l.needsOfferToAllWorkers = true
 }
 
 // resetPreemptionWait restarts the share's waiting period. If the share still has no slot when the period ends, another
@@ -216,7 +216,7 @@ func (l *Ledger) dequeueJob(job *job) {
 		queue.group.jobQueues = removeElement(queue.group.jobQueues, queue)
 	}
 	if len(share.queues) == 0 {
-		l.waitingShares = removeElement(l.waitingShares, share)
+		l.fairSharesWithQueuedJobs = removeElement(l.fairSharesWithQueuedJobs, share)
 	}
 }
 
@@ -224,7 +224,7 @@ func (l *Ledger) dequeueJob(job *job) {
 // charged. Its virtual time follows the share's clock instead, which keeps the stream near the front of its queue. See
 // jobsInFairShareOrder.
 func (j *job) chargeVirtualTime(costNanos int64) {
-	if j.oldestStage().role == roleStream {
+	if j.oldestOpenStage().role == roleStream {
 		j.virtualTime = j.fairShare.lastServedVirtualTime
 	} else {
 		j.virtualTime += float64(costNanos) / float64(j.weightThousandths)

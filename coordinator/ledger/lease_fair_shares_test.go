@@ -13,7 +13,7 @@ import (
 )
 
 // A worker is offered exactly the jobs that it can run, by priority and then by virtual time.
-func TestFairShare_OffersOnlyRunnableJobsInOrder(t *testing.T) {
+func TestFairShare_OffersWorkerToRunnableJobsInOrder(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 1))
 	l := New(DefaultConfig(), state.New(), 1, 1, 0)
 	processors := []string{"sql", "python", "command:wc", "function:f"}
@@ -41,7 +41,7 @@ func TestFairShare_OffersOnlyRunnableJobsInOrder(t *testing.T) {
 	for id := range model.JobID(500) {
 		l.Step(0, 0, JobCancelled{Job: id + 1})
 	}
-	if left := len(l.groupsByKey) + len(l.waitingShares) + len(l.loadsByWorker[l.fleet.Get("w")].groups); left > 0 {
+	if left := len(l.workerGroupsByKey) + len(l.fairSharesWithQueuedJobs) + len(l.loadsByWorker[l.fleet.Get("w")].workerGroups); left > 0 {
 		t.Errorf("%d groups or shares outlive their jobs", left)
 	}
 }

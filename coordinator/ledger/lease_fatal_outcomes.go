@@ -23,14 +23,14 @@ func (j *job) fatalOutcomeReason(outcome *workpb.Outcome) string {
 		if err := model.ValidatePlan(outcome.Plan); err != nil {
 			return "the planner's plan is broken: " + err.Error()
 		}
-		if j.ProgressBeforeRetry != nil && !j.PruneAndComparePlan(outcome.Plan) {
+		if j.ProgressBeforeRetry != nil && !j.DropNewFilesAndComparePlan(outcome.Plan) {
 			return "the input has changed since the records were dead-lettered: put it back as it was, or start a new job"
 		}
 	}
 
 	if outcome.Kind == model.KindProcess && outcome.Plan != nil {
 		stageIndex := model.RangeFromProto(outcome.Range).Stage
-		if err := j.ValidateTailStages(stageIndex, outcome.Plan); err != nil {
+		if err := j.ValidateReplannedStages(stageIndex, outcome.Plan); err != nil {
 			return fmt.Sprintf("the new plan of stage %s is broken: %v", j.StagePlan(stageIndex).Name, err)
 		}
 	}
@@ -58,7 +58,7 @@ func hasValidCuts(outcome *workpb.Outcome) bool {
 func (j *job) checkBadRecordLimit(outcome *workpb.Outcome) *pb.Note {
 	bad := j.badRecordCount() + j.badRecordsAddedBy(outcome)
 	exceedsLimit := bad > 0 && uint64(bad) > j.openStageAt(int(outcome.Range.Stage)).maxBadRecords(outcome)
-	if exceedsLimit && !j.ExemptsFailedInvocations() {
+	if exceedsLimit && !j.ContinuesAfterFailedInvocations() {
 		return tooManyBadRecordsNote(bad, j.BadRecordLimit())
 	}
 	return nil

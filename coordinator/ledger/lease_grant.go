@@ -12,10 +12,10 @@ import (
 //
 //  1. grantLeases visits the workers that can accept a lease.
 //  2. tryGrantLease offers such a worker to the jobs in fair-share order, until one has a batch for it.
-//  3. offerToStage prefers an existing batch, such as a retry, and otherwise cuts a new one.
+//  3. offerWorkerToStage prefers an existing batch, such as a retry, and otherwise cuts a new one.
 //  4. grantBatch (lease_issue.go) creates the lease and emits the Grant order.
 //
-// Most events affect only one worker, so a step normally visits just the workers that were passed to wakeWorker. It
+// Most events affect only one worker, so a step normally visits just the workers that were passed to markWorkerForLeaseOffer. It
 // makes a fleet pass, which visits all available workers, only if a batch may have become available to any of them.
 //
 // Workers use credit-based flow control: each announces how many more leases it will accept. A busy worker may still
@@ -24,36 +24,36 @@ import (
 
 // grantLeases grants as many leases as possible at the end of a step.
 func (l *Ledger) grantLeases() {
-	l.fillWokenWorkers()
+	l.grantLeasesToMarkedWorkers()
 
 	for {
-		for l.needsFleetPass {
-			l.needsFleetPass = false
+		for l.needsOfferToAllWorkers {
+			l.needsOfferToAllWorkers = false
 			l.grantOneLeasePerWorker()
-			l.fillWokenWorkers()
+			l.grantLeasesToMarkedWorkers()
 		}
 
 		// Leases that share a slot can bring a job to its concurrency limit. The job then frees the worker that it
 		// has reserved, which calls for another pass.
-		l.grantSlotSharers()
-		if !l.needsFleetPass {
+		l.grantSlotSharingLeases()
+		if !l.needsOfferToAllWorkers {
 			break
 		}
 	}
 
-	clear(l.wokenWorkers)
-	l.wokenWorkers = l.wokenWorkers[:0]
+	clear(l.workersToOfferLeases)
+	l.workersToOfferLeases = l.workersToOfferLeases[:0]
 }
 
-// fillWokenWorkers grants as many leases as possible to the workers that this step has woken.
-func (l *Ledger) fillWokenWorkers() {
-	for _, worker := range l.wokenWorkers {
+// grantLeasesToMarkedWorkers grants as many leases as possible to the workers that this step has woken.
+func (l *Ledger) grantLeasesToMarkedWorkers() {
+	for _, worker := range l.workersToOfferLeases {
 		// Offer new work to the workers without GPUs first, unless a stream's driver is about to reclaim its slot here.
 		isGPUWorker := worker.GPUs > 0 && worker.IsReady()
-		if l.needsFleetPass && isGPUWorker && len(l.loadsByWorker[worker].driverReservations) == 0 {
-			l.fillCPUWorkers()
+		if l.needsOfferToAllWorkers && isGPUWorker && len(l.loadsByWorker[worker].driverReservations) == 0 {
+			l.grantLeasesToCPUWorkers()
 		}
-		for !l.mustAwaitFleetPass(worker) {
+		for !l.mustLetFreeWorkersGoFirst(worker) {
 			if granted := l.tryGrantLease(worker); !granted {
 				break
 			}
@@ -61,22 +61,22 @@ func (l *Ledger) fillWokenWorkers() {
 	}
 }
 
-// mustAwaitFleetPass reports whether the worker could only queue new work that a free slot elsewhere might run now.
-func (l *Ledger) mustAwaitFleetPass(worker *workers.Worker) bool {
-	return worker.Availability() == workers.QueueOnly && l.needsFleetPass
+// mustLetFreeWorkersGoFirst reports whether the worker could only queue new work that a free slot elsewhere might run now.
+func (l *Ledger) mustLetFreeWorkersGoFirst(worker *workers.Worker) bool {
+	return worker.Availability() == workers.QueueOnly && l.needsOfferToAllWorkers
 }
 
-// fillCPUWorkers grants as many leases as possible to the free slots of workers without GPUs. Only new work calls for
+// grantLeasesToCPUWorkers grants as many leases as possible to the free slots of workers without GPUs. Only new work calls for
 // this search, because every free slot has already been offered the older work.
-func (l *Ledger) fillCPUWorkers() {
+func (l *Ledger) grantLeasesToCPUWorkers() {
 	for {
 		grantedAny := false
-		for worker := range l.fleet.WithAvailability(workers.Idle, workers.HasFreeSlot) {
+		for worker := range l.fleet.WorkersWithAvailability(workers.Idle, workers.HasFreeSlot) {
 			if !l.hasJobsForCPUWorkers() {
 				return
 			}
 			if granted := l.tryGrantLease(worker); granted {
-				l.fleet.MoveToBack(worker)
+				l.fleet.MoveToBackOfGrantQueue(worker)
 				grantedAny = true
 			}
 		}
@@ -92,7 +92,7 @@ func (l *Ledger) fillCPUWorkers() {
 func (l *Ledger) grantOneLeasePerWorker() {
 	first := workers.Idle
 	if l.fleet.HasFreeGPUWorker() {
-		l.fillCPUWorkers()
+		l.grantLeasesToCPUWorkers()
 		first = workers.IdleWithGPU
 	}
 	if !l.hasSchedulableJobs() {
@@ -100,7 +100,7 @@ func (l *Ledger) grantOneLeasePerWorker() {
 	}
 
 	for availability := first; availability < workers.NumAvailabilities; availability++ {
-		for worker := range l.fleet.WithAvailability(availability) {
+		for worker := range l.fleet.WorkersWithAvailability(availability) {
 			if granted := l.tryGrantLease(worker); !granted {
 				if availability == workers.QueueOnly {
 					return // skip the remaining busy workers; each is woken when one of its leases ends
@@ -108,8 +108,8 @@ func (l *Ledger) grantOneLeasePerWorker() {
 				continue
 			}
 
-			l.fleet.MoveToBack(worker)
-			l.needsFleetPass = true
+			l.fleet.MoveToBackOfGrantQueue(worker)
+			l.needsOfferToAllWorkers = true
 			if !l.hasSchedulableJobs() {
 				return
 			}
@@ -131,7 +131,7 @@ func (l *Ledger) tryGrantLease(worker *workers.Worker) bool {
 		return true
 	}
 
-	batch, result := l.offerInFairShareOrder(worker)
+	batch, result := l.offerWorkerInFairShareOrder(worker)
 	if result != offerAccepted {
 		return false
 	}
@@ -139,18 +139,18 @@ func (l *Ledger) tryGrantLease(worker *workers.Worker) bool {
 	return true
 }
 
-// offerResult is the response of a job or stage that has been offered a worker.
-type offerResult uint8
+// workerOfferResult is the response of a job or stage that has been offered a worker.
+type workerOfferResult uint8
 
 const (
-	offerDeclined      offerResult = iota // it has no batch for the worker
-	offerAccepted                         // the accompanying batch, which is otherwise nil, can be leased to the worker
-	offerNeedsFreeSlot                    // it has a batch, which can't be queued at the busy worker
+	offerDeclined      workerOfferResult = iota // it has no batch for the worker
+	offerAccepted                               // the accompanying batch, which is otherwise nil, can be leased to the worker
+	offerNeedsFreeSlot                          // it has a batch, which can't be queued at the busy worker
 )
 
-// offerInFairShareOrder offers the worker to one job after another, and returns the batch to lease. A job whose next
+// offerWorkerInFairShareOrder offers the worker to one job after another, and returns the batch to lease. A job whose next
 // batch needs more capacity than is free may reserve the worker, so that smaller batches don't starve it.
-func (l *Ledger) offerInFairShareOrder(worker *workers.Worker) (*batch, offerResult) {
+func (l *Ledger) offerWorkerInFairShareOrder(worker *workers.Worker) (*batch, workerOfferResult) {
 	var fallback *batch      // the first batch that yielded; it runs if no other batch of its priority does
 	var passedOverUser *user // the first user with a running job whose next batch doesn't fit here
 
@@ -159,9 +159,9 @@ func (l *Ledger) offerInFairShareOrder(worker *workers.Worker) (*batch, offerRes
 			break
 		}
 
-		switch batch, result := l.offerToJob(job, worker); result {
+		switch batch, result := l.offerWorkerToJob(job, worker); result {
 		case offerAccepted:
-			if !l.mustYieldWorker(batch, worker) {
+			if !l.mustYieldAfterPreemption(batch, worker) {
 				return batch, offerAccepted
 			}
 			fallback = cmp.Or(fallback, batch)
@@ -192,22 +192,22 @@ func (l *Ledger) offerInFairShareOrder(worker *workers.Worker) (*batch, offerRes
 	return fallback, offerAccepted
 }
 
-// mustYieldWorker reports whether the batch must let others of its priority go first. Otherwise a whole-worker batch
+// mustYieldAfterPreemption reports whether the batch must let others of its priority go first. Otherwise a whole-worker batch
 // that has just been preempted would take the worker back at once.
-func (l *Ledger) mustYieldWorker(batch *batch, worker *workers.Worker) bool {
-	return batch.needsWholeWorker() && l.now < l.loadsByWorker[worker].wholeWorkerCooldownEndsAt
+func (l *Ledger) mustYieldAfterPreemption(batch *batch, worker *workers.Worker) bool {
+	return batch.needsWholeWorker() && l.now < l.loadsByWorker[worker].wholeWorkerBatchesYieldUntil
 }
 
-// maxHostSkips limits how many ready batches offerToStage skips because they are waiting for a different host. Without
+// maxHostSkips limits how many ready batches offerWorkerToStage skips because they are waiting for a different host. Without
 // a limit, every step would check every such batch against every idle worker.
 const maxHostSkips = 16
 
-// offerToStage offers the worker to a stage. If the stage accepts, it may have cut a new batch for the worker.
-func (l *Ledger) offerToStage(stage *stage, worker *workers.Worker) (*batch, offerResult) {
+// offerWorkerToStage offers the worker to a stage. If the stage accepts, it may have cut a new batch for the worker.
+func (l *Ledger) offerWorkerToStage(stage *stage, worker *workers.Worker) (*batch, workerOfferResult) {
 	// A stream that lacks an executor has no other use for the worker.
-	if l.needsExecutor(stage) {
+	if l.needsStreamExecutor(stage) {
 		executor := stage.newExecutorBatch()
-		if result := l.evaluateOffer(executor, worker); result != offerAccepted {
+		if result := l.evaluateWorkerOffer(executor, worker); result != offerAccepted {
 			return nil, result
 		}
 		return executor, offerAccepted
@@ -245,20 +245,20 @@ func (l *Ledger) offerToStage(stage *stage, worker *workers.Worker) (*batch, off
 }
 
 // cutNewBatch adds a batch from the first free range of the stage's input, if the worker can take it.
-func (l *Ledger) cutNewBatch(stage *stage, worker *workers.Worker) (*batch, offerResult) {
+func (l *Ledger) cutNewBatch(stage *stage, worker *workers.Worker) (*batch, workerOfferResult) {
 	from, to, ok := l.firstFreeRange(stage)
 	if !ok {
 		return nil, offerDeclined
 	}
 	candidate := l.batchSizedForWorker(stage, worker, from, to)
-	if result := l.evaluateOffer(&candidate, worker); result != offerAccepted {
+	if result := l.evaluateWorkerOffer(&candidate, worker); result != offerAccepted {
 		return nil, result
 	}
 	return l.addBatch(stage, candidate.from, candidate.to), offerAccepted
 }
 
-// evaluateOffer returns the response of a stage whose only candidate for the worker is the given batch.
-func (l *Ledger) evaluateOffer(batch *batch, worker *workers.Worker) offerResult {
+// evaluateWorkerOffer returns the response of a stage whose only candidate for the worker is the given batch.
+func (l *Ledger) evaluateWorkerOffer(batch *batch, worker *workers.Worker) workerOfferResult {
 	switch l.checkPlacement(batch, worker).Kind {
 	case placement.OK:
 		return offerAccepted

@@ -53,7 +53,7 @@ func (l *Ledger) canUseMultipleSlots(batch *batch) bool {
 	if batch.stage.batchesCanEndEarly() {
 		return false
 	}
-	return batch.coversStage() && (batch.stage.isPartitioned() || l.inputBytes(batch) >= l.cfg.LargeStageBytes)
+	return batch.coversWholeStageInput() && (batch.stage.readsShufflePartitions() || l.inputBytes(batch) >= l.cfg.MinMultiSlotStageBytes)
 }
 
 // issueLease creates a lease and emits its Grant order. For a lease that runs in another lease's slot, slots is 0.
@@ -65,16 +65,16 @@ func (l *Ledger) issueLease(batch *batch, worker *workers.Worker, slots int) {
 	// While the circuit breaker is open, this lease is its trial. Set a timer in case the trial makes no progress.
 	if !stage.breaker.isClosed() {
 		stage.breaker.trialStartedAt = l.now
-		stage.breaker.trialRootBatch = batch.rootBatchNumber()
-		l.setJobTimer(job, l.now.Add(l.cfg.NoProgressTimeout), l.recheckJob)
+		stage.breaker.lastTrialRootBatchNumber = batch.rootBatchNumber()
+		l.setJobTimer(job, l.now.Add(l.cfg.NoProgressTimeout), l.failOrRequeueJob)
 	}
 
 	// Until a job has a checkpoint of its own, it depends on the plan and the checkpoint of the job that it replaces.
 	if job.Settings.ReplacedJob != 0 && job.LatestCheckpoint() == nil {
-		stage.requiredFacts = l.state.FactCount
+		stage.factsRequiredByLeases = l.state.FactCount
 	}
 	l.lastLeaseNumber++
-	fence := model.Fence{LogID: l.logID, Term: l.term, LeaseNumber: l.lastLeaseNumber, RequiredFacts: stage.requiredFacts}
+	fence := model.Fence{LogID: l.logID, Term: l.leaderTerm, LeaseNumber: l.lastLeaseNumber, RequiredFacts: stage.factsRequiredByLeases}
 
 	gpus := l.chooseGPUs(stage, worker)
 	lease := l.registerLease(batch, worker, fence, slots)
@@ -86,7 +86,7 @@ func (l *Ledger) issueLease(batch *batch, worker *workers.Worker, slots int) {
 	invocations := stage.plan.GetInvocations()
 	workerMightSkip := invocations != nil && !invocations.OfItems
 	batch.retriesOnOtherHost = workerMightSkip && l.canRetryOnOtherHost(batch, worker)
-	if !model.IsBadRecordSearch(batch.kind) {
+	if !model.IsBisectOrDeadLetterLease(batch.kind) {
 		stage.hostBlame.RecordLease(l.now, worker.Host)
 	}
 
@@ -102,7 +102,7 @@ func (l *Ledger) logGrantPrerequisites(lease *lease) (requiredFacts uint64) {
 	stage := batch.stage
 
 	if stage.commitsOutput() { // a commit can't be undone
-		requiredFacts = stage.requiredFacts
+		requiredFacts = stage.factsRequiredByLeases
 	}
 	if batch.isAtMostOnce() {
 		l.logAtMostOnceStart(lease)
@@ -110,7 +110,7 @@ func (l *Ledger) logGrantPrerequisites(lease *lease) (requiredFacts uint64) {
 	}
 	if batch.kind == model.KindProcess {
 		l.raiseLeaseHighWater(batch)
-		requiredFacts = max(requiredFacts, stage.factsRequiredToLease(batch.to), batch.factsRequiredToRetry)
+		requiredFacts = max(requiredFacts, stage.factsRequiredToLease(batch.to), batch.durableFactsBeforeRetry)
 	}
 	return requiredFacts
 }
@@ -130,12 +130,12 @@ func (l *Ledger) raiseLeaseHighWater(batch *batch) {
 	leasable.To = min(max(batch.to, highWater)+step, stage.durable.PositionCount)
 	l.logFact(&facts.LeaseHighWaterSet{Range: leasable.Proto()})
 
-	increase := highWaterIncrease{previousHighWater: highWater, factCount: l.state.FactCount}
-	stage.highWaterIncreases = append(stage.highWaterIncreases, increase)
+	increase := leaseHighWaterIncrease{previousHighWater: highWater, factCount: l.state.FactCount}
+	stage.leaseHighWaterIncreases = append(stage.leaseHighWaterIncreases, increase)
 }
 
-// highWaterIncrease describes a LeaseHighWaterSet fact that this leader has logged.
-type highWaterIncrease struct {
+// leaseHighWaterIncrease describes a LeaseHighWaterSet fact that this leader has logged.
+type leaseHighWaterIncrease struct {
 	previousHighWater model.Position // the mark before this fact; later positions need the fact
 	factCount         uint64         // the number of facts up to and including this one
 }
@@ -143,7 +143,7 @@ type highWaterIncrease struct {
 // factsRequiredToLease returns how many facts must be durable before a lease may extend to the given position. If the
 // lease were sent earlier and this leader crashed, the next leader would consider the range free and grant it again.
 func (s *stage) factsRequiredToLease(to model.Position) uint64 {
-	for _, increase := range slices.Backward(s.highWaterIncreases) {
+	for _, increase := range slices.Backward(s.leaseHighWaterIncreases) {
 		if to > increase.previousHighWater {
 			return increase.factCount
 		}

@@ -21,26 +21,26 @@ func (l *Ledger) buildLeaseMessage(lease *lease) *workpb.Lease {
 		Batch:   batch.number,
 		Attempt: batch.leasesGranted,
 
-		Slots:           uint32(lease.slots),
-		GpuMask:         uint64(lease.gpus),
-		SharesSlot:      lease.isSlotSharer(),
-		Partner:         lease.shufflePartner,
-		Timeout:         model.DurationOrNil(l.attemptTimeout(batch)),
-		CallStartWindow: model.DurationOrNil(lease.callStartWindow),
+		Slots:                uint32(lease.slots),
+		GpuMask:              uint64(lease.gpus),
+		SharesSlot:           lease.sharesSlot(),
+		Partner:              lease.shufflePartner,
+		Timeout:              model.DurationOrNil(l.attemptTimeout(batch)),
+		TimeLimitForNewCalls: model.DurationOrNil(lease.timeLimitForNewCalls),
 
 		MayRestart:               batch.mayRestartJob(),
 		MayReturnRecords:         lease.mayReturnRecords(),
 		MayPostponeRetry:         batch.mayPostponeRetry(),
 		ExemptsFailedInvocations: batch.maySkipFailedInvocations(),
 		RetriesOnOtherHost:       batch.retriesOnOtherHost,
-		FirstRetryNumber:         batch.firstRetryNumber,
+		FirstRetryNumber:         batch.nextCallRetryNumber,
 		IsLastCall:               batch.callRetriesExhausted,
 		HasSuccessfulCall:        stage.hasSuccessfulCall(),
 		DeadLetterBudget:         batch.deadLetterBudget(),
 	}
 
 	// A search for a bad record needs the failure that led to it.
-	if model.IsBadRecordSearch(batch.kind) {
+	if model.IsBisectOrDeadLetterLease(batch.kind) {
 		msg.Failure = batch.lastErr.failure
 		msg.FailureCount = batch.attemptsBeforeBisect
 		msg.FailedAttempt = batch.lastErr.attemptNumber
@@ -62,7 +62,7 @@ func (l *Ledger) buildLeaseMessage(lease *lease) *workpb.Lease {
 
 // deadLetterBudget returns how many bad records the batch may skip: normally what remains of the job's --max-bad.
 func (b *batch) deadLetterBudget() uint64 {
-	if b.kind == model.KindDeadLetter && (b.failedInPreviousRun() || b.isLeftToNextRun()) {
+	if b.kind == model.KindDeadLetter && (b.failedInPreviousRun() || b.isChangedInputForNextRun()) {
 		return unlimitedBadRecords
 	}
 	used, limit := uint64(b.stage.job.badRecordCount()), b.stage.maxBadRecords(nil)
@@ -82,7 +82,7 @@ func (l *Ledger) setLeaseInputs(msg *workpb.Lease, lease *lease) {
 	}
 
 	switch {
-	case lease.isExecutor():
+	case lease.isStreamExecutor():
 		// An executor receives its records from the stream's driver.
 	case stage.role == roleStream:
 		msg.Inputs = appendIfNotNil(nil, l.checkpointToResume(stage.job))
@@ -94,7 +94,7 @@ func (l *Ledger) setLeaseInputs(msg *workpb.Lease, lease *lease) {
 		switch {
 		case read.Table != "":
 			msg.TableOutputs = append(msg.TableOutputs, &workpb.OutputList{Outputs: batch.upstreamOutputs(read)})
-		case stage.isCutByUpstreamRecords():
+		case stage.readsUpstreamRecords():
 			msg.Inputs, msg.InputsFrom = batch.upstreamOutputsInRange()
 		default:
 			msg.Inputs = batch.upstreamOutputs(read)

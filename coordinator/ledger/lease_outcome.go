@@ -19,7 +19,7 @@ import (
 //   - A failure ends its lease, and usually uses up an attempt; see fail_policy.go. Without a lease, it is ignored.
 
 func (l *Ledger) handleOutcomesReported(e OutcomesReported) {
-	worker := l.fleet.GetInSession(e.Worker, e.Session)
+	worker := l.fleet.GetIfSessionIsCurrent(e.Worker, e.Session)
 	if worker == nil {
 		// Ignore outcomes from an old session. The worker sends them again when it attaches.
 		return
@@ -28,7 +28,7 @@ func (l *Ledger) handleOutcomesReported(e OutcomesReported) {
 	for _, outcome := range e.Outcomes {
 		l.handleOutcome(worker, outcome)
 	}
-	l.wakeWorker(worker)
+	l.markWorkerForLeaseOffer(worker)
 }
 
 // refusalOutputNotInStore refuses an output on a worker's disk, if the job doesn't allow that location.
@@ -50,7 +50,7 @@ func (l *Ledger) handleOutcome(worker *workers.Worker, outcome *workpb.Outcome) 
 		l.emitWhenDurable(ack)
 		return
 	}
-	if lease != nil && lease.isExecutor() {
+	if lease != nil && lease.isStreamExecutor() {
 		l.emitWhenDurable(ack)
 		l.handleExecutorOutcome(lease, outcome)
 		return
@@ -59,7 +59,7 @@ func (l *Ledger) handleOutcome(worker *workers.Worker, outcome *workpb.Outcome) 
 	// These observations hold however the attempt ended.
 	if lease != nil {
 		l.reclaimReturnedRecords(lease, outcome.ReturnedFrom)
-		l.recordLinkWait(lease, outcome.LinkWait, outcome.Elapsed.AsDuration())
+		l.recordNetworkWait(lease, outcome.NetworkWait, outcome.Elapsed.AsDuration())
 		if outcome.UnreachablePartner != nil {
 			l.suspendShuffleServer(lease, outcome.UnreachablePartner)
 		}
@@ -121,13 +121,13 @@ func (l *Ledger) staleAttemptReason(fence model.Fence, kind model.LeaseKind, r m
 	if fence.LogID != l.logID {
 		return "it belongs to another coordinator's log"
 	}
-	if !l.state.HasRequiredFacts(fence) {
+	if !l.state.HasFactsRequiredByLease(fence) {
 		return "it depends on state that was lost in a failover"
 	}
-	if reason := l.state.ObsoleteReason(kind, r); reason != "" {
+	if reason := l.state.ReasonResultIsObsolete(kind, r); reason != "" {
 		return reason
 	}
-	if fence.RequiredFacts < l.state.Job(r.Job).RequiredFacts {
+	if fence.RequiredFacts < l.state.Job(r.Job).FactCountAtLastReset {
 		return "it predates the job's retry or restart"
 	}
 	if stage := l.stageForRange(r); stage == nil || !stage.grantsLeaseKind(kind) {
@@ -145,7 +145,7 @@ func (ls *lease) matchesOutcome(outcome *workpb.Outcome) bool {
 	// Also accept a shorter range: if a lease is adopted after it has stopped early, it covers only the positions
 	// up to the stop.
 	stoppedAt := max(outcome.EarlyStop.GetPosition(), outcome.EarlyStop.GetFailedTo())
-	upToStop := model.RetainedRange(outcome.Range, stoppedAt)
+	upToStop := model.RangeKeptByWorker(outcome.Range, stoppedAt)
 	leased := ls.batch.inputRange()
 	return leased == model.RangeFromProto(outcome.Range) || leased == model.RangeFromProto(upToStop)
 }
@@ -191,13 +191,13 @@ func (l *Ledger) handleFailedOutcome(lease *lease, outcome *workpb.Outcome) {
 		l.handleUnreachableShuffle(lease, outcome)
 	case handedBack && elapsed > 0:
 		l.endLease(lease, endStopped, "")
-	case handedBack || lease.wasReadopted: // the failure of a readopted lease has already been counted
+	case handedBack || lease.wasAdoptedAfterEnding: // the failure of a readopted lease has already been counted
 		l.endLease(lease, endReturned, "")
 	case outcome.Class == model.ClassExpired && lease.batch.isAtMostOnce():
 		// The worker has lost the output of the only attempt that the batch may make.
 		l.endLease(lease, endLost, truncatedFailureMessage(outcome.Failure))
 	case requestsWiderTypes(outcome) && lease.mayRestartForWiderTypes():
-		restart := &facts.JobRestarted{TypeWideningFailure: &pb.Failure{Widenings: outcome.Failure.Widenings}}
+		restart := &facts.JobRestarted{FailureRequiringWiderTypes: &pb.Failure{Widenings: outcome.Failure.Widenings}}
 		l.endLeaseAndRestartJob(lease, outcome, restart)
 	default:
 		l.endLease(lease, endReported, "")

@@ -25,7 +25,7 @@ func (l *Ledger) checkPlacement(batch *batch, worker *workers.Worker) placement.
 	if r := l.checkSuitabilityAndTime(batch, worker); r.Kind != placement.OK {
 		return r
 	}
-	if l.shouldRunAsSlotSharer(batch, worker) {
+	if l.shouldShareExistingSlot(batch, worker) {
 		return placement.Reason{Kind: placement.AtConcurrencyLimit, Count: batch.stage.job.leaseCount}
 	}
 	return l.checkWorkerLoad(batch, worker)
@@ -54,14 +54,14 @@ func (l *Ledger) checkStageLeasable(stage *stage) placement.Reason {
 		return placement.Reason{Kind: placement.JobFailing}
 	case job.AwaitsUploads:
 		return placement.Reason{Kind: placement.AwaitsUploads}
-	case l.livePredecessor(job) != nil:
+	case l.livePreviousIncrementalRun(job) != nil:
 		return placement.Reason{Kind: placement.AwaitsEarlierJob}
 	case job.IsPaused:
 		return placement.Reason{Kind: placement.JobPaused}
 	case job.pendingMigration() != nil:
 		return placement.Reason{Kind: placement.AwaitsOutputMigration, Detail: string(job.pendingMigration().worker)}
-	case stage.isAtConcurrencyLimit() || job.leaseCount >= l.coreLeaseLimit(stage):
-		return placement.Reason{Kind: placement.AtConcurrencyLimit, Count: stage.leasesAgainstConcurrency()}
+	case stage.isAtConcurrencyLimit() || job.leaseCount >= l.leaseLimitWithoutUserCode(stage):
+		return placement.Reason{Kind: placement.AtConcurrencyLimit, Count: stage.concurrencyLimitedLeaseCount()}
 	case l.now < startsAt && stage.readsSource():
 		return placement.Reason{Kind: placement.AwaitsStartDelay, TimeLeft: startsAt.Sub(l.now)}
 	}
@@ -75,8 +75,8 @@ func (l *Ledger) checkStageLeasable(stage *stage) placement.Reason {
 		}
 	}
 
-	// A throttled stage may still get leases that share a slot; see shouldRunAsSlotSharer.
-	if stage.isThrottled() && !stage.sharesSlots() && l.hasLeasableBatch(stage) {
+	// A throttled stage may still get leases that share a slot; see shouldShareExistingSlot.
+	if stage.isThrottledByRateLimit() && !stage.sharesSlots() && l.hasLeasableBatch(stage) {
 		return placement.Reason{Kind: placement.AtRateLimit, Count: stage.leaseCount}
 	}
 	return l.checkDiskFullPause(stage)
@@ -95,7 +95,7 @@ func (l *Ledger) checkWorkerSuitability(batch *batch, worker *workers.Worker) pl
 	if r := l.checkEligibility(batch, worker); r.Kind != placement.OK {
 		return r
 	}
-	return l.checkBetterWorker(batch, worker)
+	return l.checkForPreferredWorker(batch, worker)
 }
 
 // checkEligibility returns what a worker lacks to run a batch, or placement.OK.
@@ -104,23 +104,23 @@ func (l *Ledger) checkEligibility(batch *batch, worker *workers.Worker) placemen
 	if r := stage.group.checkRequirements(worker); r.Kind != placement.OK {
 		return r
 	}
-	if quota := stage.job.user.slotQuota; quota > 0 && stage.group.slotsForMemory(worker) > quota {
+	if quota := stage.job.user.slotQuota; quota > 0 && stage.group.slotsForDeclaredMemory(worker) > quota {
 		return placement.Reason{Kind: placement.MemoryOverQuota}
 	}
 
 	// Earlier attempts may have shown that the worker can't run the stage, or this batch.
 	if entry := stage.ineligibilities.findActive(worker, l.now); entry != nil {
-		return placement.Reason{Kind: verdict.PolicyByClass[entry.class].IneligibilityKind, Detail: entry.reason}
+		return placement.Reason{Kind: verdict.PolicyByClass[entry.class].WorkerIneligibilityKind, Detail: entry.reason}
 	}
 	entry := batch.ineligibilities.findActive(worker, l.now)
 	if entry == nil {
 		return placement.Reason{}
 	}
-	if entry.class == model.ClassDiskFull && model.IsBadRecordSearch(batch.kind) {
+	if entry.class == model.ClassDiskFull && model.IsBisectOrDeadLetterLease(batch.kind) {
 		return placement.Reason{}
 	}
 
-	reason := placement.Reason{Kind: verdict.PolicyByClass[entry.class].IneligibilityKind}
+	reason := placement.Reason{Kind: verdict.PolicyByClass[entry.class].WorkerIneligibilityKind}
 	if batch.kind == model.KindExecute {
 		reason.Detail = entry.reason
 	}
@@ -129,13 +129,13 @@ func (l *Ledger) checkEligibility(batch *batch, worker *workers.Worker) placemen
 
 // checkWorkerLoad returns why a worker's current load or state leaves no capacity for a batch, or placement.OK.
 //
-// checkBetterWorker calls it for other workers. To avoid infinite recursion, it must therefore use nothing that leads
-// back there, such as checkWorkerSuitability or shouldRunAsSlotSharer.
+// checkForPreferredWorker calls it for other workers. To avoid infinite recursion, it must therefore use nothing that leads
+// back there, such as checkWorkerSuitability or shouldShareExistingSlot.
 func (l *Ledger) checkWorkerLoad(batch *batch, worker *workers.Worker) placement.Reason {
-	if r := l.checkMemorySlots(batch, worker); r.Kind != placement.OK {
+	if r := l.checkSlotsForDeclaredMemory(batch, worker); r.Kind != placement.OK {
 		return r
 	}
-	if batch.needsIsolation && worker.LeaseCount > 0 {
+	if batch.needsCrashIsolation && worker.LeaseCount > 0 {
 		return placement.Reason{Kind: placement.NeedsIdleWorker}
 	}
 	if batch.needsWholeWorker() && l.hasNonDriverLeases(worker) {
@@ -190,7 +190,7 @@ func (l *Ledger) explainUnavailableWorker(batch *batch, worker *workers.Worker) 
 // runs a stream's driver, because the batch would take the driver's slot at the next checkpoint.
 func (l *Ledger) mayQueueAtBusyWorker(batch *batch, worker *workers.Worker) bool {
 	load := l.loadsByWorker[worker]
-	if load.isQueueingPaused || load.driverCount > 0 || !batch.isShortEnoughToQueue(worker) {
+	if load.isLeaseQueueingPaused || load.streamDriverCount > 0 || !batch.isShortEnoughToQueue(worker) {
 		return false
 	}
 	leasesAheadPerSlot := worker.LeasedSlots / worker.Slots
@@ -206,5 +206,5 @@ func (b *batch) isShortEnoughToQueue(worker *workers.Worker) bool {
 
 // hasNonDriverLeases reports whether a worker has a lease other than a stream's driver.
 func (l *Ledger) hasNonDriverLeases(worker *workers.Worker) bool {
-	return worker.LeaseCount > 0 && worker.LeaseCount > l.loadsByWorker[worker].driverCount
+	return worker.LeaseCount > 0 && worker.LeaseCount > l.loadsByWorker[worker].streamDriverCount
 }

@@ -36,12 +36,12 @@ type preemption struct {
 func (l *Ledger) preemptForWaitingUsers() {
 	isDue := func(share *fairShare) bool { return share.nextPreemptionAt <= l.now }
 	for len(l.usersByName) > 1 {
-		i := slices.IndexFunc(l.waitingShares, isDue)
+		i := slices.IndexFunc(l.fairSharesWithQueuedJobs, isDue)
 		if i < 0 {
 			return
 		}
 
-		share := l.waitingShares[i]
+		share := l.fairSharesWithQueuedJobs[i]
 		chosen := l.choosePreemption(share)
 		share.nextPreemptionAt = l.now.Add(l.cfg.PreemptAfter)
 		share.awaitsPreemptedSlot = chosen != nil
@@ -52,11 +52,11 @@ func (l *Ledger) preemptForWaitingUsers() {
 		// Reserve the worker, because it may have no credit until the victims have stopped.
 		worker := chosen.victims[0].worker
 		l.setReservation(&workerReservation{
-			batch:        chosen.batch,
-			worker:       worker,
-			reservedAt:   l.now,
-			moveBackoff:  l.cfg.PreemptAfter,
-			hasPreempted: true,
+			batch:               chosen.batch,
+			worker:              worker,
+			reservedAt:          l.now,
+			changeWorkerBackoff: l.cfg.PreemptAfter,
+			hasPreemptedLeases:  true,
 		})
 		isVictim := func(lease *lease) bool { return slices.Contains(chosen.victims, lease) }
 		l.endMatchingLeases(worker, isVictim, l.preemptLease)
@@ -67,13 +67,13 @@ func (l *Ledger) preemptForWaitingUsers() {
 // preemptLease ends a lease whose slots go to another user.
 func (l *Ledger) preemptLease(lease *lease) {
 	// Count the lease's time as wasted, unless it is an executor, whose results have already been used.
-	if !lease.isExecutor() {
+	if !lease.isStreamExecutor() {
 		lease.batch.stage.job.unloggedSlotTime.Discarded += lease.slotTime(l.now.Sub(lease.startedAt))
 	}
 	// Keep the batch from taking the same slots back at once.
 	lease.batch.slotPolicy = max(lease.batch.slotPolicy, slotPolicyOneSlot)
 	if lease.batch.needsWholeWorker() {
-		l.loadsByWorker[lease.worker].wholeWorkerCooldownEndsAt = l.now.Add(l.minTimeBeforePreemption(lease))
+		l.loadsByWorker[lease.worker].wholeWorkerBatchesYieldUntil = l.now.Add(l.minTimeBeforePreemption(lease))
 	}
 	l.endLease(lease, endPreempted, "another user has waited for its slot")
 }
@@ -86,7 +86,7 @@ func (l *Ledger) choosePreemption(share *fairShare) (best *preemption) {
 	for worker, load := range l.loadsByWorker {
 		// Queued leases would take the freed slots, so wait until recallStalledLeases has taken them back.
 		hasQueue := slices.ContainsFunc(load.leases, (*lease).isQueued)
-		isBeingPreempted := load.reservation != nil && load.reservation.hasPreempted
+		isBeingPreempted := load.reservation != nil && load.reservation.hasPreemptedLeases
 		if hasQueue || isBeingPreempted || !worker.IsReady() {
 			continue
 		}
@@ -120,7 +120,7 @@ func (l *Ledger) planPreemptionOnWorker(worker *workers.Worker, share *fairShare
 		for _, job := range q.items {
 			for _, stage := range job.openStages {
 				batch := l.peekNextBatch(stage)
-				if batch == nil || !l.needsOnlyFreeSlots(batch, worker) || l.isPlanningFutile(stage, worker, candidates) {
+				if batch == nil || !l.needsOnlyFreeSlots(batch, worker) || l.isPreemptingToPlanFutile(stage, worker, candidates) {
 					continue
 				}
 				if victims := l.chooseVictims(batch, worker, candidates); len(victims) > 0 {
@@ -138,26 +138,26 @@ func (l *Ledger) needsOnlyFreeSlots(batch *batch, worker *workers.Worker) bool {
 	case placement.NoFreeSlot, placement.TooFewFreeSlots, placement.StreamsHoldMemory:
 		return true
 	case placement.NeedsIdleWorker:
-		return l.now >= l.loadsByWorker[worker].wholeWorkerCooldownEndsAt
+		return l.now >= l.loadsByWorker[worker].wholeWorkerBatchesYieldUntil
 	}
 	return false
 }
 
-// isPlanningFutile reports whether preempting would only get a new job planned. Planning needs one slot, but the
+// isPreemptingToPlanFutile reports whether preempting would only get a new job planned. Planning needs one slot, but the
 // job's first step may need more than the candidates can free.
-func (l *Ledger) isPlanningFutile(waiting *stage, worker *workers.Worker, candidates []*lease) bool {
+func (l *Ledger) isPreemptingToPlanFutile(waiting *stage, worker *workers.Worker, candidates []*lease) bool {
 	job := waiting.job
 	if waiting.plan != nil {
 		return false
 	}
 	// The job has no plan yet, so use a stand-in for a batch of its first step.
-	standIn := &batch{stage: &stage{job: job, group: job.firstStepGroup()}}
+	standIn := &batch{stage: &stage{job: job, group: job.firstStepWorkerGroup()}}
 	return len(l.chooseVictims(standIn, worker, candidates)) == 0
 }
 
-// firstStepGroup returns a group without members that has the needs of the job's first step.
-func (j *job) firstStepGroup() *workerGroup {
-	return &workerGroup{needs: j.firstStepNeeds, maxMemoryBytes: needs.UsableMemory(math.MaxInt64, j.Settings.Limits)}
+// firstStepWorkerGroup returns a group without members that has the needs of the job's first step.
+func (j *job) firstStepWorkerGroup() *workerGroup {
+	return &workerGroup{needs: j.firstStepResourceNeeds, maxMemoryBytes: needs.UsableMemory(math.MaxInt64, j.Settings.Limits)}
 }
 
 // chooseVictims returns the candidates that must end for a batch to start on their worker, or nil if they can't make
@@ -165,7 +165,7 @@ func (j *job) firstStepGroup() *workerGroup {
 func (l *Ledger) chooseVictims(batch *batch, worker *workers.Worker, candidates []*lease) (victims []*lease) {
 	isVictim := map[*lease]bool{}
 	hasCapacity := func() bool {
-		return l.hasCapacityAlongside(batch, worker, func(lease *lease) bool { return !isVictim[lease] })
+		return l.batchFitsBesideLeases(batch, worker, func(lease *lease) bool { return !isVictim[lease] })
 	}
 
 	// Add victims until the batch fits. A user loses leases only until they have fewer slots than the batch's user will
@@ -202,7 +202,7 @@ func (l *Ledger) minTimeBeforePreemption(lease *lease) time.Duration {
 	if lease.batch.isAtMostOnce() || lease.batch.needsWholeWorker() {
 		return costlyPreemptionWaitFactor * l.cfg.PreemptAfter
 	}
-	if lease.isDriver() {
+	if lease.isStreamDriver() {
 		return driverPreemptionWaitFactor * l.cfg.PreemptAfter
 	}
 	return l.cfg.PreemptAfter
@@ -213,7 +213,7 @@ func (l *Ledger) minTimeBeforePreemption(lease *lease) time.Duration {
 func (l *Ledger) isPreemptibleFor(lease *lease, share *fairShare) bool {
 	job := lease.batch.stage.job
 	// Never preempt a commit, because that would leave the output half replaced.
-	if !lease.hasSlot || lease.isSlotSharer() || lease.batch.stage.commitsOutput() {
+	if !lease.hasSlot || lease.sharesSlot() || lease.batch.stage.commitsOutput() {
 		return false
 	}
 	outranked := job.user.runningSlots >= share.user.runningSlots+2 && job.Settings.Priority <= share.priority

@@ -14,18 +14,18 @@ import (
 // request: the lease stays active until the worker reports that it has returned it.
 
 // recallLeasesForIdleWorkers asks busy workers to return queued leases that an idle worker could run. It searches at
-// most twice per RecallQueuedAfter, and each search visits a busy worker at most once.
+// most twice per RecallQueuedLeaseAfter, and each search visits a busy worker at most once.
 func (l *Ledger) recallLeasesForIdleWorkers() {
-	if len(l.backloggedWorkers) == 0 || l.now < l.nextRecallAt {
+	if len(l.backloggedWorkers) == 0 || l.now < l.nextLeaseRecallAt {
 		return
 	}
 
 	unvisited := l.backloggedWorkers
-	for idle := range l.fleet.WithAvailability(workers.Idle, workers.IdleWithGPU) {
+	for idle := range l.fleet.WorkersWithAvailability(workers.Idle, workers.IdleWithGPU) {
 		// The interval starts only if there is an idle worker. The extra nanosecond keeps it from being empty.
-		if l.nextRecallAt <= l.now {
-			l.nextRecallAt = l.now.Add(l.cfg.RecallQueuedAfter/2 + time.Nanosecond)
-			l.scheduleTick(l.nextRecallAt)
+		if l.nextLeaseRecallAt <= l.now {
+			l.nextLeaseRecallAt = l.now.Add(l.cfg.RecallQueuedLeaseAfter/2 + time.Nanosecond)
+			l.scheduleTick(l.nextLeaseRecallAt)
 		}
 
 		for len(unvisited) > 0 {
@@ -46,12 +46,12 @@ func (l *Ledger) recallLeasesForIdleWorkers() {
 func (l *Ledger) tryRecallForIdleWorker(idle, busy *workers.Worker) bool {
 	// Skip the leases that share a slot, since they never queue. A backlogged worker always has another lease.
 	leases := l.loadsByWorker[busy].leases
-	for leases[len(leases)-1].isSlotSharer() {
+	for leases[len(leases)-1].sharesSlot() {
 		leases = leases[:len(leases)-1]
 	}
 	newest := leases[len(leases)-1]
 
-	if !l.mayRecallLease(newest) || l.now.Sub(newest.grantedAt) < l.cfg.RecallQueuedAfter {
+	if !l.mayRecallLease(newest) || l.now.Sub(newest.grantedAt) < l.cfg.RecallQueuedLeaseAfter {
 		return false
 	}
 	if l.checkPlacement(newest.batch, idle).Kind != placement.OK {
@@ -72,7 +72,7 @@ func (l *Ledger) recallStalledLeases(worker *workers.Worker) {
 	}
 	stalled := func(lease *lease) bool { return !lease.hasSlot && l.now.Sub(lease.grantedAt) >= maxQueueTime }
 	if slices.ContainsFunc(load.leases, stalled) {
-		load.isQueueingPaused = true
+		load.isLeaseQueueingPaused = true
 		l.recallQueuedLeases(worker, "it has waited for a slot for too long")
 	}
 }
@@ -87,7 +87,7 @@ func (l *Ledger) recallQueuedLeases(worker *workers.Worker, reason string) {
 }
 
 func (l *Ledger) mayRecallLease(lease *lease) bool {
-	return !lease.isStartConfirmed && !lease.isSlotSharer() && l.now >= lease.nextRecallAt
+	return !lease.isStartConfirmed && !lease.sharesSlot() && l.now >= lease.nextRecallAt
 }
 
 // recallLease asks a worker to return a lease, unless the lease has started. The request may have to be repeated

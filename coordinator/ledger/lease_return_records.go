@@ -13,11 +13,11 @@ import (
 // next leader recreates the range's batch from the log.
 func (ls *lease) mayReturnRecords() bool {
 	batch := ls.batch
-	return ls.callStartWindow > 0 && batch.to-batch.from > 1 && !batch.stage.durable.FailedRanges.Overlaps(batch.from, batch.to)
+	return ls.timeLimitForNewCalls > 0 && batch.to-batch.from > 1 && !batch.stage.durable.FailedRanges.Overlaps(batch.from, batch.to)
 }
 
-// canEndAt reports whether a batch can be shortened to end at the given position.
-func (b *batch) canEndAt(at model.Position) bool {
+// canTruncateAt reports whether a batch can be shortened to end at the given position.
+func (b *batch) canTruncateAt(at model.Position) bool {
 	inside := b.from < at && at < b.to
 	return inside && b.kind == model.KindProcess && b.stage.batchesCanEndEarly()
 }
@@ -27,12 +27,12 @@ func (b *batch) canEndAt(at model.Position) bool {
 func (l *Ledger) reclaimReturnedRecords(lease *lease, returnedFrom int64) {
 	batch := lease.batch
 	at := model.Position(returnedFrom)
-	if !batch.canEndAt(at) {
+	if !batch.canTruncateAt(at) {
 		return
 	}
 
 	// Don't free the positions of a duplicate lease. Its batch is already dropped, and other batches own the positions.
-	if lease.isDuplicate {
+	if lease.hasSpeculativeAttempts {
 		batch.to = at
 		return
 	}
@@ -52,8 +52,8 @@ func (l *Ledger) shrinkBatch(batch *batch, at model.Position) {
 	stage.freePositions.Add(at, batch.to)
 	batch.to = at
 	stage.recordsReturnedAt = l.now
-	l.needsFleetPass = true
-	stage.callBatchSizer.ResetWindow()
+	l.needsOfferToAllWorkers = true
+	stage.callBatchSizer.ResetSlowStart()
 	l.requeueJob(stage.job)
 }
 
@@ -64,17 +64,17 @@ func withoutReturnedRecords(o *workpb.Outcome) *workpb.Outcome {
 		return o
 	}
 	kept := model.ShallowCopy(o)
-	kept.Range = model.RetainedRange(o.Range, o.ReturnedFrom)
+	kept.Range = model.RangeKeptByWorker(o.Range, o.ReturnedFrom)
 	return kept
 }
 
-// shrinkBatchToHeldLease handles a lease that has expired although its worker still runs it. It shrinks the lease's
+// shrinkBatchToReportedLease handles a lease that has expired although its worker still runs it. It shrinks the lease's
 // batch to the range that the worker still has, so that the lease can be adopted again.
-func (l *Ledger) shrinkBatchToHeldLease(stage *stage, held *workpb.HeldLease) {
+func (l *Ledger) shrinkBatchToReportedLease(stage *stage, held *workpb.HeldLease) {
 	r := model.RangeFromProto(held.Range)
 	at := model.Position(held.ReturnedFrom)
 	span := stage.batches.FindExact(r.From, r.To)
-	if span != nil && span.Value.isPending() && span.Value.canEndAt(at) {
+	if span != nil && span.Value.isPending() && span.Value.canTruncateAt(at) {
 		l.shrinkBatch(span.Value, at)
 	}
 }

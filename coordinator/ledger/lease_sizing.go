@@ -16,13 +16,13 @@ import (
 // It doesn't add the batch to the stage's batches.
 func (l *Ledger) batchSizedForWorker(stage *stage, worker *workers.Worker, from, to model.Position) batch {
 	request := l.sizingRequestForWorker(stage, worker)
-	request.AllowsTrialSize = true
+	request.MayVarySizeToMeasureCost = true
 	batch := batch{stage: stage, kind: stage.batchKind(), from: from, to: l.nextBatchEnd(stage, from, to, request)}
 	// Shorten the batch if the worker's allocation would end first. Plan for only half of the remaining time, because
 	// the batch may end at a later position than requested.
 	if request.PositionsPerSecond > 0 && !l.isExpectedToFinishInTime(&batch, worker, 1) {
-		timeLeft := worker.AllocationEndsAt.Sub(l.now) - allocationEndMargin
-		maxPositions := stage.speed.forWorkerWithLink(worker) * timeLeft.Seconds() / 2
+		timeLeft := worker.ScheduledShutdownAt.Sub(l.now) - allocationEndMargin
+		maxPositions := stage.speed.forWorkerIncludingNetwork(worker) * timeLeft.Seconds() / 2
 		request.MaxPositions = model.Position(max(min(maxPositions, float64(batch.to-from)), 1))
 		batch.to = min(batch.to, l.nextBatchEnd(stage, from, to, request))
 	}
@@ -40,16 +40,16 @@ func (l *Ledger) sizingRequestForWorker(stage *stage, worker *workers.Worker) ba
 // positions per second, and is 0 if it is unknown.
 func (l *Ledger) sizingRequestAtSpeed(stage *stage, speed float64) batching.SizeRequest {
 	request := batching.SizeRequest{
-		FreePositions:      stage.freePositions.PositionCount,
-		Slots:              l.availableParallelism(stage),
-		InputStillGrowing:  stage.durable.InputStillGrowing,
-		PositionsPerSecond: speed,
-		Cost:               stage.costs.latestCost,
-		Timeout:            l.timeoutForBatchSizing(stage),
-		MaxPositions:       stage.durable.MaxBatchPositions,
-		BroadcastBytes:     stage.inputSizes.BroadcastBytes,
-		IsComputeHeavy:     stage.wasRebalanced || stage.runsUserCode(),
-		RunsUserCode:       stage.runsUserCode(),
+		UnassignedPositions: stage.freePositions.PositionCount,
+		Slots:               l.availableParallelism(stage),
+		InputStillGrowing:   stage.durable.InputStillGrowing,
+		PositionsPerSecond:  speed,
+		Cost:                stage.costs.latestCost,
+		Timeout:             l.timeoutForBatchSizing(stage),
+		MaxPositions:        stage.durable.MaxBatchPositions,
+		BroadcastBytes:      stage.inputSizes.BroadcastBytes,
+		IsComputeHeavy:      stage.wasRebalanced || stage.runsUserCode(),
+		RunsUserCode:        stage.runsUserCode(),
 	}
 
 	// Raise the size limit to the largest successful batch. If such a batch fitted into memory, the earlier
@@ -59,7 +59,7 @@ func (l *Ledger) sizingRequestAtSpeed(stage *stage, speed float64) batching.Size
 	}
 
 	// Also count the slots that pools will add. Otherwise a pool's first worker would get the whole stage.
-	if isSizedBySlots := speed == 0 || stage.isPartitioned(); isSizedBySlots && request.IsComputeHeavy {
+	if isSizedBySlots := speed == 0 || stage.readsShufflePartitions(); isSizedBySlots && request.IsComputeHeavy {
 		request.Slots = max(request.Slots, l.expectedPoolSlots(stage))
 	}
 	return request
@@ -69,10 +69,10 @@ func (l *Ledger) sizingRequestAtSpeed(stage *stage, speed float64) batching.Size
 func (l *Ledger) nextBatchEnd(stage *stage, from, to model.Position, request batching.SizeRequest) model.Position {
 	sizing := &l.cfg.BatchSizing
 	switch {
-	case stage.isPartitioned():
-		return stage.inputSizes.NextBatchEnd(from, to, sizing, l.cfg.LargeStageBytes, request)
+	case stage.readsShufflePartitions():
+		return stage.inputSizes.NextBatchEnd(from, to, sizing, l.cfg.MinMultiSlotStageBytes, request)
 
-	case !stage.hasRecordLayout():
+	case !stage.hasRecordBasedPositions():
 		return to // the input can't be cut
 
 	case stage.isSizedByCallTime():

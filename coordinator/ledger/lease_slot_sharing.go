@@ -26,7 +26,9 @@ const maxSharedCalls = 10_000
 const slotSharerSlots = 0
 
 // sharesSlots reports whether the stage's leases on a worker share a slot.
-func (s *stage) sharesSlots() bool { return s.callPlan().GetShared() && s.hasRecordLayout() }
+func (s *stage) sharesSlots() bool {
+	return s.userCallTraits().GetShared() && s.hasRecordBasedPositions()
+}
 
 // concurrencyLimit returns the maximum number of leases that the stage may have at once, or 0 for no limit.
 func (s *stage) concurrencyLimit() int {
@@ -48,21 +50,21 @@ func (s *stage) maxUsableSlots() int {
 // mayShareSlot reports whether the batch's lease may share a slot with other leases, as its owner or as a sharer.
 func (b *batch) mayShareSlot() bool { return b.stage.sharesSlots() && !b.needsWholeWorker() }
 
-// isSlotSharer reports whether the lease has no slot of its own, and runs in the slot of another lease (its slot
+// sharesSlot reports whether the lease has no slot of its own, and runs in the slot of another lease (its slot
 // owner).
-func (ls *lease) isSlotSharer() bool { return ls.slots == slotSharerSlots }
+func (ls *lease) sharesSlot() bool { return ls.slots == slotSharerSlots }
 
-// shouldRunAsSlotSharer reports whether a batch should run as a slot sharer instead of taking a slot on a worker. That
+// shouldShareExistingSlot reports whether a batch should run as a slot sharer instead of taking a slot on a worker. That
 // is the case if the worker already has a slot owner that can take the batch, or if the stage has enough such slot
 // owners elsewhere.
-func (l *Ledger) shouldRunAsSlotSharer(batch *batch, worker *workers.Worker) bool {
+func (l *Ledger) shouldShareExistingSlot(batch *batch, worker *workers.Worker) bool {
 	if !batch.mayShareSlot() {
 		return false
 	}
 
 	stage := batch.stage
 	ownersElsewhere := 0
-	for _, owner := range stage.slotOwners {
+	for _, owner := range stage.slotOwnerLeases {
 		if !l.canShareSlot(owner, batch) {
 			continue
 		}
@@ -73,7 +75,7 @@ func (l *Ledger) shouldRunAsSlotSharer(batch *batch, worker *workers.Worker) boo
 	}
 
 	// Another process would not speed up a stage that is waiting for its rate limit.
-	return ownersElsewhere >= stage.maxUsableSlots() || (ownersElsewhere > 0 && stage.isThrottled())
+	return ownersElsewhere >= stage.maxUsableSlots() || (ownersElsewhere > 0 && stage.isThrottledByRateLimit())
 }
 
 // canShareSlot reports whether a batch may run as the slot sharer of a slot owner.
@@ -82,15 +84,15 @@ func (l *Ledger) canShareSlot(slotOwner *lease, batch *batch) bool {
 	if !slotOwner.hasSlot || !worker.IsReady() || !batch.mayShareSlot() {
 		return false
 	}
-	wouldDelayReservation := l.loadsByWorker[worker].isBeingEmptied() && l.isReservedForOtherBatch(worker, batch)
+	wouldDelayReservation := l.loadsByWorker[worker].isReservedForWholeWorkerBatch() && l.isReservedForOtherBatch(worker, batch)
 	return !wouldDelayReservation && l.checkSuitabilityAndTime(batch, worker).Kind == placement.OK
 }
 
 // addSlotOwner registers a lease that has a slot, so that slot sharers can share the slot.
 func (l *Ledger) addSlotOwner(lease *lease) {
 	stage := lease.batch.stage
-	stage.slotOwners = append(stage.slotOwners, lease)
-	if len(stage.slotOwners) == 1 {
+	stage.slotOwnerLeases = append(stage.slotOwnerLeases, lease)
+	if len(stage.slotOwnerLeases) == 1 {
 		l.slotSharingStages = append(l.slotSharingStages, stage)
 	}
 }
@@ -98,26 +100,26 @@ func (l *Ledger) addSlotOwner(lease *lease) {
 // removeSlotOwner unregisters an ended lease. It does nothing if the lease is not a slot owner.
 func (l *Ledger) removeSlotOwner(lease *lease) {
 	stage := lease.batch.stage
-	if !slices.Contains(stage.slotOwners, lease) {
+	if !slices.Contains(stage.slotOwnerLeases, lease) {
 		return
 	}
-	stage.slotOwners = removeElement(stage.slotOwners, lease)
-	if len(stage.slotOwners) == 0 {
+	stage.slotOwnerLeases = removeElement(stage.slotOwnerLeases, lease)
+	if len(stage.slotOwnerLeases) == 0 {
 		l.slotSharingStages = removeElement(l.slotSharingStages, stage)
 	}
-	l.needsFleetPass = true
+	l.needsOfferToAllWorkers = true
 }
 
-// grantSlotSharers offers work to each stage's slot owners in round-robin order, until all of them in a row have
+// grantSlotSharingLeases offers work to each stage's slot owners in round-robin order, until all of them in a row have
 // declined, or the job has nothing left to lease.
-func (l *Ledger) grantSlotSharers() {
+func (l *Ledger) grantSlotSharingLeases() {
 	for _, stage := range l.slotSharingStages {
 		declinedInARow := 0
-		for declinedInARow < len(stage.slotOwners) && stage.job.queue != nil {
-			slotOwner := stage.slotOwners[0]
-			stage.slotOwners = append(stage.slotOwners[1:], slotOwner)
+		for declinedInARow < len(stage.slotOwnerLeases) && stage.job.queue != nil {
+			slotOwner := stage.slotOwnerLeases[0]
+			stage.slotOwnerLeases = append(stage.slotOwnerLeases[1:], slotOwner)
 
-			batch := l.pickSlotSharerBatch(slotOwner)
+			batch := l.pickBatchToShareSlot(slotOwner)
 			if batch == nil {
 				declinedInARow++
 				continue
@@ -128,9 +130,9 @@ func (l *Ledger) grantSlotSharers() {
 	}
 }
 
-// pickSlotSharerBatch returns a batch that may run in the slot of the given owner, or nil. If no ready batch can, it
+// pickBatchToShareSlot returns a batch that may run in the slot of the given owner, or nil. If no ready batch can, it
 // cuts a new one.
-func (l *Ledger) pickSlotSharerBatch(slotOwner *lease) *batch {
+func (l *Ledger) pickBatchToShareSlot(slotOwner *lease) *batch {
 	stage := slotOwner.batch.stage
 	if l.checkStageLeasable(stage).Kind != placement.OK {
 		return nil

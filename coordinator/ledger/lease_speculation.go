@@ -45,22 +45,22 @@ func (l *Ledger) speculateOnStragglers() {
 
 	// Visit all workers that have a free slot, beginning with the idle ones.
 	for availability := workers.Idle; availability < workers.QueueOnly; availability++ {
-		for worker := range l.fleet.WithAvailability(availability) {
+		for worker := range l.fleet.WorkersWithAvailability(availability) {
 			batch := l.chooseStraggler(worker, stages, fleetSlots)
 			if batch == nil {
 				// Stop searching: if this worker finds no straggler, the other workers probably won't either.
 				break
 			}
 			l.startSpeculativeAttempt(batch, worker)
-			l.fleet.MoveToBack(worker)
+			l.fleet.MoveToBackOfGrantQueue(worker)
 		}
 	}
 
 	// After a suspension, leases only appear to be slow, because their progress reports are still unread.
-	if !l.hasJustResumed() {
+	if !l.hasJustResumedFromFreeze() {
 		for _, stage := range stages {
-			l.cancelStalledDuplicates(stage)
-			l.rebalanceIfCostly(stage)
+			l.cancelStalledStragglers(stage)
+			l.splitSlowBatchesOverIdleSlots(stage)
 		}
 	}
 	l.grantLeases()
@@ -95,12 +95,12 @@ func (l *Ledger) speculatingStages() (stages []*stage) {
 	return stages
 }
 
-// cancelStalledDuplicates cancels the original attempt of a straggler whose range is being rerun in parts. It does so
+// cancelStalledStragglers cancels the original attempt of a straggler whose range is being rerun in parts. It does so
 // if that attempt makes no progress and its slot is needed. The slot is needed if no slot is free, or if a batch waits
 // for that whole worker.
-func (l *Ledger) cancelStalledDuplicates(stage *stage) {
-	for _, lease := range slices.Clone(stage.duplicateLeases) {
-		isSlotNeeded := l.fleet.FreeSlots == 0 || l.loadsByWorker[lease.worker].isBeingEmptied()
+func (l *Ledger) cancelStalledStragglers(stage *stage) {
+	for _, lease := range slices.Clone(stage.speculatedLeases) {
+		isSlotNeeded := l.fleet.FreeSlots == 0 || l.loadsByWorker[lease.worker].isReservedForWholeWorkerBatch()
 		isStalled := l.now.Sub(lease.lastProgressAt) > 2*l.cfg.NoProgressTimeout
 		if isSlotNeeded && isStalled {
 			l.endLease(lease, endSuperseded, "the batch was split, and its parts need the slot")
@@ -114,26 +114,26 @@ func (l *Ledger) startSpeculativeAttempt(batch *batch, worker *workers.Worker) {
 	stage := batch.stage
 	// Mark the range so that it is not speculated on twice. An oversized batch is exempt, because its parts may
 	// straggle too.
-	if !l.isBatchOversized(batch, worker, batch.estimateExcludingLink(worker)) {
+	if !l.isBatchOversized(batch, worker, batch.estimatedComputeTime(worker)) {
 		stage.speculatedRanges.Add(batch.from, batch.to)
 	}
 
-	l.convertLeaseToDuplicate(batch)
+	l.detachStragglerLease(batch)
 	batch.setPhase(batchDropped)
 	stage.freePositions.Add(batch.from, batch.to)
 
 	next := l.batchSizedForWorker(stage, worker, batch.from, batch.to)
 	l.grantBatch(l.addBatch(stage, next.from, next.to), worker)
-	l.needsFleetPass = true
+	l.needsOfferToAllWorkers = true
 	l.requeueJob(stage.job)
 }
 
-// convertLeaseToDuplicate separates a running lease from its batch, and turns the lease into a duplicate. The lease's
+// detachStragglerLease separates a running lease from its batch, and turns the lease into a duplicate. The lease's
 // outcome still counts if it is the first to arrive for the range.
-func (l *Ledger) convertLeaseToDuplicate(batch *batch) {
-	batch.lease.isDuplicate = true
+func (l *Ledger) detachStragglerLease(batch *batch) {
+	batch.lease.hasSpeculativeAttempts = true
 	batch.lease.recordLostCalls()
-	batch.stage.duplicateLeases = append(batch.stage.duplicateLeases, batch.lease)
+	batch.stage.speculatedLeases = append(batch.stage.speculatedLeases, batch.lease)
 	batch.setPhase(batchUndecided)
 }
 
@@ -154,7 +154,7 @@ func (l *Ledger) chooseStraggler(worker *workers.Worker, stages []*stage, fleetS
 		if stage.role == roleMerge || stage.isAtMostOnce() {
 			continue
 		}
-		duplicateCount += len(stage.duplicateLeases)
+		duplicateCount += len(stage.speculatedLeases)
 		for _, span := range stage.batches.List {
 			batch := span.Value
 			if saved := l.timeSavedBySpeculation(batch, worker); saved > maxSaved {
@@ -185,7 +185,7 @@ func (b *batch) maySpeculate() bool {
 	case stage.role == roleSendToSink:
 		return false
 	// A batch that has failed or crashed before is probably slow because of its data, so another worker wouldn't help.
-	case b.firstFailedAt > 0 || b.needsIsolation:
+	case b.firstFailedAt > 0 || b.needsCrashIsolation:
 		return false
 	}
 	return !b.stage.speculatedRanges.Overlaps(b.from, b.to)
@@ -200,7 +200,7 @@ func (l *Ledger) timeSavedBySpeculation(batch *batch, worker *workers.Worker) ti
 	}
 
 	// Planning has no expected duration, so use the lease's age as the gain once it seems stuck.
-	age := lease.ageExcludingLinkWait(l.now)
+	age := lease.ageExcludingNetworkWait(l.now)
 	isStuckPlanning := batch.kind == model.KindPlan && age > l.cfg.NoProgressTimeout
 	if isStuckPlanning && l.checkPlacement(batch, worker).Kind == placement.OK {
 		return age
@@ -210,7 +210,7 @@ func (l *Ledger) timeSavedBySpeculation(batch *batch, worker *workers.Worker) ti
 	}
 
 	remaining := l.estimatedRemainingTime(lease)
-	rerunTime := batch.estimateExcludingLink(worker)
+	rerunTime := batch.estimatedComputeTime(worker)
 	if rerunTime == 0 {
 		// There is no estimate for the batch, so compare the two workers by their relative speeds.
 		const minRelativeSpeed = 0.01
@@ -222,7 +222,7 @@ func (l *Ledger) timeSavedBySpeculation(batch *batch, worker *workers.Worker) ti
 		rerunTime /= time.Duration(1 + l.fleet.FreeSlots)
 	}
 	// Add the link time, because a new attempt would have to fetch the input again.
-	rerunTime += batch.estimatedDuration(worker) - batch.estimateExcludingLink(worker)
+	rerunTime += batch.estimatedDuration(worker) - batch.estimatedComputeTime(worker)
 
 	isGainTooSmall := remaining < minSpeculationInterval || float64(remaining) < l.cfg.SpeculationFactor*float64(rerunTime)
 	if isGainTooSmall || l.checkPlacement(batch, worker).Kind != placement.OK {
@@ -243,8 +243,8 @@ func (l *Ledger) isBatchOversized(batch *batch, worker *workers.Worker, duration
 
 // estimatedRemainingTime estimates a lease's remaining time, excluding link time.
 func (l *Ledger) estimatedRemainingTime(lease *lease) time.Duration {
-	age := lease.ageExcludingLinkWait(l.now)
-	bySpeed := lease.batch.estimateExcludingLink(lease.worker) - age
+	age := lease.ageExcludingNetworkWait(l.now)
+	bySpeed := lease.batch.estimatedComputeTime(lease.worker) - age
 
 	// Progress can be too optimistic, because programs read ahead, so take the longest estimate. A lease that has
 	// stalled is expected to stall for as long again.

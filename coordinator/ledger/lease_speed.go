@@ -13,25 +13,25 @@ import (
 // speedEstimate is the speed of workers in a stage, in positions per second. It excludes the time spent waiting for a
 // network link. It is 0 while unknown.
 type speedEstimate struct {
-	meanPositionsPerSecond float64
-	linkSecondsPerPosition float64 // additional seconds per position spent on a network link
-	byWorker               map[model.WorkerID]float64
+	meanPositionsPerSecond    float64
+	networkSecondsPerPosition float64 // additional seconds per position spent on a network link
+	byWorker                  map[model.WorkerID]float64
 }
 
 // speedSmoothingWeight is the weight of a new measurement in the moving average of a speed.
 const speedSmoothingWeight = 0.3
 
 // recordMeasurement updates the moving averages of the stage and the worker with a finished batch.
-func (e *speedEstimate) recordMeasurement(worker *workers.Worker, positions model.Position, computeTime, linkWait model.Duration) {
+func (e *speedEstimate) recordMeasurement(worker *workers.Worker, positions model.Position, computeTime, networkWait model.Duration) {
 	const minSeconds = 1e-6 // avoids dividing by zero
 	measured := float64(positions) / max(computeTime.Seconds(), minSeconds)
-	linkSeconds := linkWait.Seconds() / float64(max(positions, 1))
+	linkSeconds := networkWait.Seconds() / float64(max(positions, 1))
 
 	if e.byWorker == nil { // the first measurement
 		e.byWorker = map[model.WorkerID]float64{}
-		e.linkSecondsPerPosition = linkSeconds
+		e.networkSecondsPerPosition = linkSeconds
 	}
-	e.linkSecondsPerPosition += speedSmoothingWeight * (linkSeconds - e.linkSecondsPerPosition)
+	e.networkSecondsPerPosition += speedSmoothingWeight * (linkSeconds - e.networkSecondsPerPosition)
 
 	smooth := func(old float64) float64 {
 		if old == 0 {
@@ -73,19 +73,19 @@ func (e *speedEstimate) forWorker(worker *workers.Worker) float64 {
 	return e.meanPositionsPerSecond * worker.RelativeSpeed
 }
 
-// forWorkerWithLink returns a worker's speed, including the time spent on a network link.
-func (e *speedEstimate) forWorkerWithLink(worker *workers.Worker) float64 {
+// forWorkerIncludingNetwork returns a worker's speed, including the time spent on a network link.
+func (e *speedEstimate) forWorkerIncludingNetwork(worker *workers.Worker) float64 {
 	own := e.forWorker(worker)
-	return own / (1 + own*e.linkSecondsPerPosition)
+	return own / (1 + own*e.networkSecondsPerPosition)
 }
 
 // estimatedDuration returns the batch's expected duration on a worker, or 0 if it is unknown.
 func (b *batch) estimatedDuration(worker *workers.Worker) model.Duration {
-	return b.durationAtSpeed(b.stage.speed.forWorkerWithLink(worker))
+	return b.durationAtSpeed(b.stage.speed.forWorkerIncludingNetwork(worker))
 }
 
-// estimateExcludingLink is like estimatedDuration, but excludes the time spent waiting for a network link.
-func (b *batch) estimateExcludingLink(worker *workers.Worker) model.Duration {
+// estimatedComputeTime is like estimatedDuration, but excludes the time spent waiting for a network link.
+func (b *batch) estimatedComputeTime(worker *workers.Worker) model.Duration {
 	return b.durationAtSpeed(b.stage.speed.forWorker(worker))
 }
 

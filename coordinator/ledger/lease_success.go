@@ -18,7 +18,7 @@ import (
 // This file handles a success that handleOutcome has accepted:
 //
 //  1. handleSuccessfulOutcome ends the lease, and updates the job's slot time and speed estimates.
-//  2. logRangeDoneAndAdvance cancels all other attempts at the range, and logs the RangeDone fact.
+//  2. logRangeDoneAndAdvanceJob cancels all other attempts at the range, and logs the RangeDone fact.
 //  3. advanceJob acts on the new state, for example by opening the next stages or releasing the ended job.
 //
 // The lease may be nil; see lease_outcome.go.
@@ -30,12 +30,12 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 	stage := job.openStageAt(done.Stage)
 
 	slotTime := outcome.Elapsed.AsDuration()
-	linkSlotTime := linkWaitTime(outcome.LinkWait)
+	linkSlotTime := networkWaitTime(outcome.NetworkWait)
 	if lease != nil {
 		l.endLease(lease, endReported, "")
 		slotTime = lease.slotTime(slotTime)
 		linkSlotTime = lease.slotTime(linkSlotTime)
-		if lease.passesSlotsToDriver() {
+		if lease.passesSlotsToStreamDriver() {
 			l.reserveSlotsForDriver(lease)
 		}
 	}
@@ -74,11 +74,11 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 		job.unloggedSlotTime.Bisected += slotTime
 	default:
 		job.unloggedSlotTime.Useful += slotTime - linkSlotTime
-		job.unloggedSlotTime.LinkWait += linkSlotTime
+		job.unloggedSlotTime.NetworkWait += linkSlotTime
 		l.recordSuccessfulAttempt(stage, lease, worker, outcome)
 	}
 
-	l.logRangeDoneAndAdvance(stage, worker, outcome)
+	l.logRangeDoneAndAdvanceJob(stage, worker, outcome)
 }
 
 // recordSuccessfulAttempt updates the speed estimates after a successful attempt, and closes the stage's circuit
@@ -87,28 +87,28 @@ func (l *Ledger) recordSuccessfulAttempt(stage *stage, lease *lease, worker *wor
 	if lease != nil {
 		from, to := model.Position(outcome.Range.From), model.Position(outcome.Range.To)
 		computeTime := elapsedExcludingOverhead(outcome)
-		stage.speed.recordMeasurement(worker, to-from, computeTime, linkWaitTime(outcome.LinkWait))
+		stage.speed.recordMeasurement(worker, to-from, computeTime, networkWaitTime(outcome.NetworkWait))
 
-		stage.bottleneckMeter.RecordOutcomeTimes(outcome)
-		l.recordShuffleFetch(stage, worker, outcome.LinkWait)
+		stage.bottleneckMetrics.RecordOutcomeTimes(outcome)
+		l.recordShuffleFetch(stage, worker, outcome.NetworkWait)
 		timeWithoutRetries := max(computeTime-outcome.RetryTime.AsDuration(), 0)
-		stage.bottleneckMeter.RecordFinishedBatch(lease.toBottleneckBatch(to, outcome.Counters.GetRecordsIn(), timeWithoutRetries))
+		stage.bottleneckMetrics.RecordFinishedBatch(lease.toBottleneckSample(to, outcome.Counters.GetRecordsIn(), timeWithoutRetries))
 
-		workTime := elapsedExcludingLoading(outcome)
+		workTime := elapsedExcludingProcessStart(outcome)
 		stage.totalWorkTime += workTime
-		stage.totalSharedLinkWait += min(sharedLinkWaitTime(outcome.LinkWait), workTime)
+		stage.totalSharedNetworkWait += min(sharedNetworkWaitTime(outcome.NetworkWait), workTime)
 		l.recordBatchCost(stage, lease, outcome)
 	}
 
 	l.fleet.RecordSuccess(worker)
-	l.updateBlameOnSuccess(stage, lease, worker, outcome)
+	l.updateHostBlameOnSuccess(stage, lease, worker, outcome)
 	stage.lastSuccessAt = l.now
 	stage.breaker = circuitBreaker{}
 	stage.diskFullPause = diskFullPause{}
 }
 
-// logRangeDoneAndAdvance logs the range of a successful attempt, and advances its job.
-func (l *Ledger) logRangeDoneAndAdvance(stage *stage, worker *workers.Worker, outcome *workpb.Outcome) {
+// logRangeDoneAndAdvanceJob logs the range of a successful attempt, and advances its job.
+func (l *Ledger) logRangeDoneAndAdvanceJob(stage *stage, worker *workers.Worker, outcome *workpb.Outcome) {
 	job := stage.job
 	done := model.RangeFromProto(outcome.Range)
 
@@ -135,7 +135,7 @@ func (l *Ledger) logRangeDoneAndAdvance(stage *stage, worker *workers.Worker, ou
 		Kind:        outcome.Kind,
 		Range:       outcome.Range,
 		Output:      outcome.Output,
-		Counters:    stage.consumeRepeatedRecords(outcome),
+		Counters:    stage.tallyReprocessedRecords(outcome),
 		Elapsed:     outcome.Elapsed,
 		Plan:        outcome.Plan,
 		DeadLetters: outcome.DeadLetters,
@@ -156,17 +156,17 @@ func (l *Ledger) logRangeDoneAndAdvance(stage *stage, worker *workers.Worker, ou
 	l.recordDoneInHistory(stage, worker.ID, outcome)
 	l.logFact(fact)
 
-	l.claimCopyAndRepair(job, outcome)
-	l.dropLosingCopies(job)
+	l.keepAndRepairShuffleCopy(job, outcome)
+	l.dropStaleShuffleCopies(job)
 
 	// A stream's next batch resumes from this checkpoint. No lease from an earlier leader can therefore still be
 	// valid, so stop withholding positions for such leases.
 	if stage.role == roleStream {
-		stage.requiredFacts = l.state.FactCount
-		stage.withheldUpTo = 0
+		stage.factsRequiredByLeases = l.state.FactCount
+		stage.heldBackAfterFailoverUpTo = 0
 		if done.From == 0 { // the first checkpoint
 			l.cancelReplacedStreams(job)
-			l.dropContinuedStreams(job)
+			l.expirePredecessorStreams(job)
 		}
 	}
 
@@ -187,7 +187,7 @@ func (s *stage) hasRowLimit() bool { return s.plan != nil && s.plan.PrefixLimit 
 func (l *Ledger) cancelReplacedStreams(replacement *job) {
 	for _, id := range slices.Sorted(maps.Keys(l.liveJobs)) {
 		old := l.liveJobs[id]
-		if id < replacement.ID && isInReplacementChain(old.Job, replacement.Settings) {
+		if id < replacement.ID && isReplacedByStream(old.Job, replacement.Settings) {
 			failure := &facts.JobFailure{Class: model.ClassCancelled, Reason: "another job has taken its place"}
 			l.endJob(old, state.PhaseCancelled, failure)
 		}
@@ -198,7 +198,7 @@ func (l *Ledger) cancelReplacedStreams(replacement *job) {
 // the next stages, or closes the job.
 func (l *Ledger) advanceJob(job *job, stage *stage, outcome *workpb.Outcome) {
 	l.notifyJobChanged(job.ID)
-	l.spillGroupIfFull(stage, model.Position(outcome.Range.From))
+	l.spillInlineOutputsIfFull(stage, model.Position(outcome.Range.From))
 	l.dropUnneededOutputs(job)
 	if consumer := stage.consumerStage(); consumer != nil {
 		l.feedConsumerStage(stage, consumer)
@@ -213,22 +213,22 @@ func (l *Ledger) advanceJob(job *job, stage *stage, outcome *workpb.Outcome) {
 	case stage.role == roleMerge && len(stage.batches.List) > 0:
 		// A merge granted by an earlier leader may have replaced an inline group that was being spilled. Restart the
 		// spilling, because the other merges wait for it.
-		if stage.awaitsSpill {
-			delete(stage.spillsInProgress, model.Range{Stage: stage.index, From: model.Position(outcome.Range.From)})
+		if stage.awaitsInputSpill {
+			delete(stage.outputSpillsInProgress, model.Range{Stage: stage.index, From: model.Position(outcome.Range.From)})
 			l.spillOversizedInputs(stage)
 		}
 
 	case stage.role == roleMerge || stage.durable.IsComplete():
-		ended := job.stagesEndingWith(stage)
+		ended := job.stagesCompletedAlongWith(stage)
 		for _, endedStage := range ended {
 			l.cancelRange(endedStage, 0, endOfInput, "the records before it are enough")
 		}
-		l.updateOpenStages(job, ended...)
-		l.needsFleetPass = true
+		l.releaseEndedAndStartNextStages(job, ended...)
+		l.needsOfferToAllWorkers = true
 
-	case stage.shouldFailEarly():
+	case stage.haveFirstInvocationsAllFailed():
 		advice := stage.formatMaxBadAdvice("--max-bad 100% runs all")
-		detail := fmt.Sprintf(" among the first %d, so the job stopped early%s", earlyStopFailedInvocations, advice)
+		detail := fmt.Sprintf(" among the first %d, so the job stopped early%s", failFastInvocationCount, advice)
 		l.endJob(job, state.PhaseFailed, stage.newInvocationsFailure(note.NoInvocationSucceeded.New("detail", detail)))
 		return
 
@@ -236,16 +236,16 @@ func (l *Ledger) advanceJob(job *job, stage *stage, outcome *workpb.Outcome) {
 		l.sampleWantedSlots(job)
 		if outcome.Kind != model.KindDeadLetter {
 			// This may end the job, so it must come after the outcome is recorded.
-			l.retrySuspectBatches(stage)
+			l.retryOutageSuspectBatches(stage)
 		}
-		l.unparkNeededBatch(stage)
-		l.resolveSuspectBatches(stage)
+		l.retryBatchNeededForRowLimit(stage)
+		l.resolveOutageSuspectBatches(stage)
 	}
 
 	for _, other := range job.openStages {
 		// The suspect batches of another stage in the pipeline may have been waiting for this outcome.
 		if other.inPipeline() && !job.Phase.HasEnded() {
-			l.resolveSuspectBatches(other)
+			l.resolveOutageSuspectBatches(other)
 		}
 	}
 	l.requeueJob(job)

@@ -23,7 +23,7 @@ func (l *Ledger) attemptTimeout(batch *batch) time.Duration {
 	}
 
 	limit := stage.limits.GetTimeout().AsDuration()
-	appliesPerCall := stage.callPlan().GetTimed() || stage.job.Settings.IsStream // the worker then enforces it
+	appliesPerCall := stage.userCallTraits().GetTimed() || stage.job.Settings.IsStream // the worker then enforces it
 	if appliesPerCall {
 		limit = 0
 	}
@@ -53,7 +53,7 @@ const processExitAllowance = 2 * protocol.ExitWithin
 // ledger knows only roughly when an attempt began, so it allows twice the time limit plus one lease duration, in
 // addition to processExitAllowance.
 func (l *Ledger) endTimedOutLeases(worker *workers.Worker) {
-	if l.hasJustResumed() {
+	if l.hasJustResumedFromFreeze() {
 		return
 	}
 

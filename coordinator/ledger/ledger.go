@@ -19,50 +19,50 @@ import (
 
 // Ledger is a leader's state: the durable State and the volatile scheduling state.
 type Ledger struct {
-	cfg               Config
-	state             *state.State
-	logID             model.LogID
-	term              model.Term
-	now               model.Time
-	seed              uint64
-	resumedAt         model.Time    // when the leader last resumed after a suspension
-	totalIdleSlotTime time.Duration // the total idle time of all slots
-	nextRecallAt      model.Time    // when queued leases may next be recalled
-	nextSpeculationAt model.Time    // the time of the next search for stragglers
+	cfg                 Config
+	state               *state.State
+	logID               model.LogID
+	leaderTerm          model.Term
+	now                 model.Time
+	seed                uint64
+	resumedFromFreezeAt model.Time    // when the leader last resumed after a suspension
+	totalIdleSlotTime   time.Duration // the total idle time of all slots
+	nextLeaseRecallAt   model.Time    // when queued leases may next be recalled
+	nextSpeculationAt   model.Time    // the time of the next search for stragglers
 
-	fleet             *workers.Fleet
-	loadsByWorker     map[*workers.Worker]*workerLoad
-	backloggedWorkers []*workers.Worker // the workers that have queued leases, sorted by name
-	wokenWorkers      []*workers.Worker // the workers that are offered leases at the end of the step
-	needsFleetPass    bool              // a batch may have become available to any worker
-	awaitedWorkers    map[model.WorkerID]bool
-	graceEndsAt       model.Time // when the wait for the previous leader's workers ends
-	// inheritedStarts lists the attempts whose start an earlier leader has logged. It is kept until the grace period
+	fleet                       *workers.Fleet
+	loadsByWorker               map[*workers.Worker]*workerLoad
+	backloggedWorkers           []*workers.Worker // the workers that have queued leases, sorted by name
+	workersToOfferLeases        []*workers.Worker // the workers that are offered leases at the end of the step
+	needsOfferToAllWorkers      bool              // a batch may have become available to any worker
+	workersAwaitedAfterFailover map[model.WorkerID]bool
+	failoverGraceEndsAt         model.Time // when the wait for the previous leader's workers ends
+	// inheritedAtMostOnceAttempts lists the attempts whose start an earlier leader has logged. It is kept until the grace period
 	// ends.
-	inheritedStarts []*facts.RangeStarted
-	pools           []*pool // sorted by compareLeastSpecialized
-	// sampleWorkers holds the most recently attached worker for each set of labels, oldest first.
-	sampleWorkers []*workers.Worker
-	deadWorkers   deadWorkerList
+	inheritedAtMostOnceAttempts []*facts.RangeStarted
+	pools                       []*pool // sorted by compareLeastSpecialized
+	// latestWorkerPerLabelSet holds the most recently attached worker for each set of labels, oldest first.
+	latestWorkerPerLabelSet []*workers.Worker
+	deadWorkers             deadWorkerList
 
-	liveJobs            map[model.JobID]*job
-	endedJobHistories   []endedJobHistory // the latest ended jobs, the oldest first
-	usersByName         map[string]*user
-	groupsByKey         map[string]*workerGroup
-	waitingShares       []*fairShare         // shares with queued jobs
-	jobOrderScratchHeap sliceHeap[*job]      // scratch space for queuedJobsForWorker
-	jobsWithFailures    map[model.JobID]bool // the live jobs that have had a failure; see fail_blame.go
-	leasesByFence       map[model.Fence]*lease
-	slotSharingStages   []*stage // the stages whose leases share their slots with slot sharers
-	stagesWithExecutors []*stage // the stages that have executors
-	lastGrantAt         model.Time
-	lastLeaseNumber     uint64 // the number of the last lease
+	liveJobs                 map[model.JobID]*job
+	endedJobHistories        []endedJobHistory // the latest ended jobs, the oldest first
+	usersByName              map[string]*user
+	workerGroupsByKey        map[string]*workerGroup
+	fairSharesWithQueuedJobs []*fairShare         // shares with queued jobs
+	jobOrderScratchHeap      sliceHeap[*job]      // scratch space for queuedJobsForWorker
+	jobsWithFailedAttempts   map[model.JobID]bool // the live jobs that have had a failure; see fail_blame.go
+	leasesByFence            map[model.Fence]*lease
+	slotSharingStages        []*stage // the stages whose leases share their slots with slot sharers
+	stagesWithExecutors      []*stage // the stages that have executors
+	lastGrantAt              model.Time
+	lastLeaseNumber          uint64 // the number of the last lease
 
 	// bottlenecksByJob holds the reasons why each job's finished stages were slow. An entry is kept until its job is
 	// forgotten.
 	bottlenecksByJob map[model.JobID]bottleneck.Findings
 
-	// storeFullUntil is the time up to which the store counts as full; see evictOverdueJobs.
+	// storeFullUntil is the time up to which the store counts as full; see evictJobsPastRetention.
 	storeFullUntil model.Time
 
 	timers           timerHeap
@@ -100,24 +100,24 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 
 	at := termStartTime(s, wall)
 	l := &Ledger{
-		cfg:              cfg,
-		state:            s,
-		logID:            log,
-		term:             term,
-		now:              at,
-		nextJobExpiryAt:  model.Never,
-		fleet:            workers.NewFleet(cfg.Fleet),
-		loadsByWorker:    map[*workers.Worker]*workerLoad{},
-		awaitedWorkers:   map[model.WorkerID]bool{},
-		graceEndsAt:      at.Add(cfg.FailoverGrace),
-		liveJobs:         map[model.JobID]*job{},
-		usersByName:      map[string]*user{},
-		leasesByFence:    map[model.Fence]*lease{},
-		bottlenecksByJob: map[model.JobID]bottleneck.Findings{},
-		groupsByKey:      map[string]*workerGroup{},
-		jobsWithFailures: map[model.JobID]bool{},
-		jobMemory:        newJobMemoryUsage(0),
-		readerCountByJob: map[model.JobID]int{},
+		cfg:                         cfg,
+		state:                       s,
+		logID:                       log,
+		leaderTerm:                  term,
+		now:                         at,
+		nextJobExpiryAt:             model.Never,
+		fleet:                       workers.NewFleet(cfg.Fleet),
+		loadsByWorker:               map[*workers.Worker]*workerLoad{},
+		workersAwaitedAfterFailover: map[model.WorkerID]bool{},
+		failoverGraceEndsAt:         at.Add(cfg.FailoverGrace),
+		liveJobs:                    map[model.JobID]*job{},
+		usersByName:                 map[string]*user{},
+		leasesByFence:               map[model.Fence]*lease{},
+		bottlenecksByJob:            map[model.JobID]bottleneck.Findings{},
+		workerGroupsByKey:           map[string]*workerGroup{},
+		jobsWithFailedAttempts:      map[model.JobID]bool{},
+		jobMemory:                   newJobMemoryUsage(0),
+		readerCountByJob:            map[model.JobID]int{},
 	}
 	l.timers.less = timer.firesBefore
 	l.jobOrderScratchHeap.less = l.isServedBefore
@@ -127,7 +127,7 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 	if !cfg.InProcessWorker {
 		for _, id := range s.KnownWorkers {
 			l.fleet.ExpectReconnect(id, at)
-			l.awaitedWorkers[id] = true
+			l.workersAwaitedAfterFailover[id] = true
 			l.scheduleWorkerCheck(l.fleet.Get(id))
 		}
 	}
@@ -137,30 +137,30 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 		if job.Phase.HasEnded() {
 			l.scheduleJobExpiry(l.defaultJobExpiry(job))
 			l.spillEndedJobOutputs(job)
-			l.adjustPrunableCount(job, 1)
+			l.adjustPrunableJobCount(job, 1)
 		} else {
 			live := l.startJob(job)
 			live.delayFirstPermits(at)
-			l.withholdInheritedRanges(live)
-			l.inheritLoggedStarts(live)
+			l.holdBackRangesAfterFailover(live)
+			l.inheritAtMostOnceAttempts(live)
 		}
 	}
-	if len(l.awaitedWorkers) > 0 {
-		l.setTimer(l.graceEndsAt, l.endFailoverGrace)
+	if len(l.workersAwaitedAfterFailover) > 0 {
+		l.setTimer(l.failoverGraceEndsAt, l.endFailoverGrace)
 	}
 
 	// Record this fact only after the existing jobs are started, so that their leases don't depend on it.
 	l.logFact(&facts.TermBegan{Term: uint64(term)})
 
 	// Clean up what can't have survived the previous leader.
-	l.closeInheritedReaders()
+	l.closeReadersFromPreviousTerm()
 	if cfg.InProcessWorker {
 		for _, id := range slices.Sorted(maps.Keys(l.liveJobs)) {
 			l.endInterruptedLocalJob(l.liveJobs[id])
 		}
 	}
-	if len(l.awaitedWorkers) == 0 {
-		l.interruptUnreportedStarts()
+	if len(l.workersAwaitedAfterFailover) == 0 {
+		l.failAttemptsLostInFailover()
 	}
 
 	l.initialDecision = l.decision
@@ -210,8 +210,8 @@ func (l *Ledger) beginStep(at model.Time, seed uint64) {
 	// A step that comes much later than its timer means that the leader was suspended. Use max because a timer may
 	// be set in the past.
 	dueAt := max(l.timers.nextFireTime(), l.now)
-	if l.cfg.SuspensionThreshold > 0 && at.Sub(dueAt) > l.cfg.SuspensionThreshold {
-		l.resumedAt = at // the workers' heartbeats are still unread, so extend their leases
+	if l.cfg.LeaderFreezeThreshold > 0 && at.Sub(dueAt) > l.cfg.LeaderFreezeThreshold {
+		l.resumedFromFreezeAt = at // the workers' heartbeats are still unread, so extend their leases
 	}
 
 	// Never move the time backwards. A new leader's clock may be behind the previous leader's clock.
@@ -222,10 +222,10 @@ func (l *Ledger) beginStep(at model.Time, seed uint64) {
 	l.seed = seed
 }
 
-// hasJustResumed reports whether the leader has just resumed after a suspension. The workers' progress reports and
+// hasJustResumedFromFreeze reports whether the leader has just resumed after a suspension. The workers' progress reports and
 // outcomes may then still be unread.
-func (l *Ledger) hasJustResumed() bool {
-	return l.resumedAt > 0 && l.now < l.resumedAt.Add(l.cfg.Fleet.LeaseDuration)
+func (l *Ledger) hasJustResumedFromFreeze() bool {
+	return l.resumedFromFreezeAt > 0 && l.now < l.resumedFromFreezeAt.Add(l.cfg.Fleet.LeaseDuration)
 }
 
 // logFact applies a fact to the state, and adds it to the step's Decision, so that the shell logs it.

@@ -28,9 +28,9 @@ const (
 	// poolStallTimeout is how long a pool may take to start a worker. After that, other pools are asked for workers
 	// too.
 	poolStallTimeout = time.Minute
-	// maxSampleWorkers limits how many sample workers the ledger remembers. It keeps one sample for each set of
+	// maxRememberedLabelSets limits how many sample workers the ledger remembers. It keeps one sample for each set of
 	// labels.
-	maxSampleWorkers = 256
+	maxRememberedLabelSets = 256
 	// maxExpectedPoolSlots limits how many future slots from pools are counted when batches are sized.
 	maxExpectedPoolSlots = 64
 	// unknownWorkerCapacity is the assumed number of slots or GPUs for a kind of worker that has never attached. It is
@@ -43,7 +43,7 @@ type pool struct {
 	*pb.Pool                              // the pool's last report, plus the ledger's response
 	labels              map[string]string // the labels of the pool's workers
 	attachedWorkerNames []string          // the workers that were attached at the last report, sorted
-	sampleWorker        *workers.Worker   // the pool's most recently attached worker, which may have left; or nil
+	lastAttachedWorker  *workers.Worker   // the pool's most recently attached worker, which may have left; or nil
 	maxWorkerLifetime   time.Duration     // the longest lifetime of the pool's workers
 	firstReportedAt     model.Time        // the time of the pool's first report
 	reportExpiresAt     model.Time
@@ -56,10 +56,10 @@ type pool struct {
 // newPool returns a pool whose sample is the latest worker with the given labels, if there has been one.
 func (l *Ledger) newPool(report *pb.Pool, labels map[string]string) *pool {
 	p := &pool{Pool: report, labels: labels, lacksWorkersSince: model.Never}
-	for _, worker := range l.sampleWorkers {
+	for _, worker := range l.latestWorkerPerLabelSet {
 		if needs.Includes(worker.Labels, labels) {
-			p.sampleWorker = worker
-			p.maxWorkerLifetime = worker.AllocationLifetime
+			p.lastAttachedWorker = worker
+			p.maxWorkerLifetime = worker.ScheduledLifetime
 		}
 	}
 	return p
@@ -177,10 +177,10 @@ func compareLeastSpecialized(a, b *pool) int {
 
 // gpusPerWorker returns the number of GPUs on each of the pool's workers, or 0 if that is not known yet.
 func (p *pool) gpusPerWorker() int {
-	if p.declaresGPUs() || p.sampleWorker == nil {
+	if p.declaresGPUs() || p.lastAttachedWorker == nil {
 		return int(p.Kind.GetGpus())
 	}
-	return p.sampleWorker.GPUs
+	return p.lastAttachedWorker.GPUs
 }
 
 func (p *pool) declaresGPUs() bool { return p.Kind != nil && p.Kind.Gpus != nil }

@@ -48,7 +48,7 @@ func (l *Ledger) poolBadHosts(p *pool) (list []*pb.BadHost) {
 		list = append(list[max(len(list)+1-maxBadHosts, 0):], &pb.BadHost{Host: host, Reason: reason})
 	}
 
-	for _, id := range slices.Sorted(maps.Keys(l.jobsWithFailures)) {
+	for _, id := range slices.Sorted(maps.Keys(l.jobsWithFailedAttempts)) {
 		for _, bad := range l.liveJobs[id].badHosts {
 			if bad.pool == p {
 				add(bad.host, bad.reason)
@@ -79,7 +79,7 @@ func (l *Ledger) canStartOnOtherHost(p *pool, host string) bool {
 // chooseWorkerToReplace picks an idle worker that a pool can stop, to make room for a worker on another host. It
 // returns "" unless the pool is full, and the batch avoids the only host of its workers.
 func (l *Ledger) chooseWorkerToReplace(p *pool, batch *batch) (idle string) {
-	if len(p.attachedWorkerNames) < int(p.Max) || !l.jobsWithFailures[batch.stage.job.ID] {
+	if len(p.attachedWorkerNames) < int(p.Max) || !l.jobsWithFailedAttempts[batch.stage.job.ID] {
 		return ""
 	}
 

@@ -33,13 +33,13 @@ const (
 
 // capacityPlan is a dry run of scheduling, which counts the workers that the jobs need.
 type capacityPlan struct {
-	ledger                *Ledger
-	binsByWorker          map[*workers.Worker]*workerBin
-	openBinsByGroup       map[*workerGroup][]*workerBin // the ready workers of each group that may still have room
-	poolGrowths           []poolGrowth                  // one per pool, in the order in which pools are tried
-	plannedSlotsByUser    map[*user]int                 // the slots placed so far for each user
-	rejectionCount        int
-	workerToReplaceByPool map[*pool]string // see chooseWorkerToReplace
+	ledger                 *Ledger
+	binsByWorker           map[*workers.Worker]*workerBin
+	openBinsByGroup        map[*workerGroup][]*workerBin // the ready workers of each group that may still have room
+	poolGrowths            []poolGrowth                  // one per pool, in the order in which pools are tried
+	plannedSlotsByUser     map[*user]int                 // the slots placed so far for each user
+	rejectedPlacementCount int
+	workerToReplaceByPool  map[*pool]string // see chooseWorkerToReplace
 }
 
 // workerBin tracks how much of one worker a plan has used.
@@ -165,8 +165,8 @@ func (c *capacityPlan) placeOnAttachedWorkers(batch *batch, n int) int {
 		if c.ledger.checkSuitabilityAndTime(batch, open[i].worker).Kind == placement.OK {
 			n -= open[i].placeLeases(stage, n)
 		} else {
-			c.rejectionCount++
-			if c.rejectionCount <= maxCapacityPlanRejections {
+			c.rejectedPlacementCount++
+			if c.rejectedPlacementCount <= maxCapacityPlanRejections {
 				continue
 			}
 		}

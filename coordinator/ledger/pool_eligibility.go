@@ -112,7 +112,7 @@ func (l *Ledger) hypotheticalPoolWorker(p *pool, stage *stage) *workers.Worker {
 	if p.declaresGPUs() {
 		worker.GPUs = p.gpusPerWorker()
 	}
-	sample := p.sampleWorker
+	sample := p.lastAttachedWorker
 	if sample != nil {
 		worker.Slots = sample.Slots
 	}
@@ -136,22 +136,22 @@ func (l *Ledger) hypotheticalPoolWorker(p *pool, stage *stage) *workers.Worker {
 
 	// Assume a slightly shorter lifetime, because some workers take longer to start.
 	if p.maxWorkerLifetime > 0 {
-		worker.AllocationLifetime = p.maxWorkerLifetime
-		worker.AllocationEndsAt = l.now.Add(p.maxWorkerLifetime - p.maxWorkerLifetime/freshLifetimeDivisor/2)
+		worker.ScheduledLifetime = p.maxWorkerLifetime
+		worker.ScheduledShutdownAt = l.now.Add(p.maxWorkerLifetime - p.maxWorkerLifetime/freshLifetimeDivisor/2)
 	}
 	return worker
 }
 
-// recordSampleWorker remembers a newly attached worker as the sample for all workers with the same labels.
-func (l *Ledger) recordSampleWorker(worker *workers.Worker) {
+// recordLatestWorkerForLabels remembers a newly attached worker as the sample for all workers with the same labels.
+func (l *Ledger) recordLatestWorkerForLabels(worker *workers.Worker) {
 	hasSameLabels := func(other *workers.Worker) bool { return maps.Equal(other.Labels, worker.Labels) }
-	l.sampleWorkers = slices.DeleteFunc(l.sampleWorkers, hasSameLabels)
-	excess := max(len(l.sampleWorkers)+1-maxSampleWorkers, 0)
-	l.sampleWorkers = append(l.sampleWorkers[excess:], worker)
+	l.latestWorkerPerLabelSet = slices.DeleteFunc(l.latestWorkerPerLabelSet, hasSameLabels)
+	excess := max(len(l.latestWorkerPerLabelSet)+1-maxRememberedLabelSets, 0)
+	l.latestWorkerPerLabelSet = append(l.latestWorkerPerLabelSet[excess:], worker)
 
 	if p := l.workerPool(worker); p != nil {
-		p.sampleWorker = worker
-		p.maxWorkerLifetime = max(p.maxWorkerLifetime, worker.AllocationLifetime)
+		p.lastAttachedWorker = worker
+		p.maxWorkerLifetime = max(p.maxWorkerLifetime, worker.ScheduledLifetime)
 		p.lacksWorkersSince = model.Never
 	}
 }

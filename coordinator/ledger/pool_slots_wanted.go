@@ -12,10 +12,10 @@ import (
 // This file computes how many leases a job wants at once, which pool_capacity_plan.go converts into a number of
 // workers. Starting a worker is costly, so a stage wants the smallest of these numbers:
 //
-//   - the leases that its remaining work justifies (leasesJustifiedByWork),
-//   - the leases that its rate limits can keep busy (leasesJustifiedByRate),
+//   - the leases that its remaining work justifies (leasesWantedForRemainingWork),
+//   - the leases that its rate limits can keep busy (leasesUsableUnderRateLimit),
 //   - its concurrency limit, and
-//   - the batches that exist or could be cut now (countCuttableBatches).
+//   - the batches that exist or could be cut now (countLeasableNewBatches).
 //
 // However, it always keeps the leases of its long-running batches.
 
@@ -30,33 +30,33 @@ const (
 // stageActivity summarizes a stage's unfinished batches. A batch counts once, even if it also has a speculative
 // attempt.
 type stageActivity struct {
-	runningLeases            []*lease       // the leases that have a slot
-	longRunningBatches       int            // running batches that are older than minWorkPerSlot
-	longRunningExcludingLink int            // running batches older than minWorkPerSlot, not counting shared-link time
-	waitingBatches           int            // batches that wait at the coordinator, or at a busy worker
-	totalRunningTime         time.Duration  // total age of the running batches, without the time on a shared link
-	runningPositions         model.Position // total positions of the running batches
+	runningLeases               []*lease       // the leases that have a slot
+	longRunningBatches          int            // running batches that are older than minWorkPerSlot
+	longRunningExcludingNetwork int            // running batches older than minWorkPerSlot, not counting shared-link time
+	waitingBatches              int            // batches that wait at the coordinator, or at a busy worker
+	totalRunningTime            time.Duration  // total age of the running batches, without the time on a shared link
+	runningPositions            model.Position // total positions of the running batches
 }
 
 // summarizeActivity counts a stage's running and waiting batches.
 func (l *Ledger) summarizeActivity(stage *stage, at model.Time) (activity stageActivity) {
-	lastStartable := l.lastStartablePosition(stage)
+	lastStartable := l.lastAllowedBatchStart(stage)
 	for _, span := range stage.batches.List {
 		switch batch, lease := span.Value, span.Value.lease; {
-		case batch.awaitsOtherBatches(), lease != nil && lease.isSlotSharer(): // needs no slot
+		case batch.awaitsOtherBatchOutcomes(), lease != nil && lease.sharesSlot(): // needs no slot
 		case lease == nil && batch.from > lastStartable: // may not be leased yet
 		case lease == nil || lease.isQueued():
 			activity.waitingBatches++
 		default:
 			activity.runningLeases = append(activity.runningLeases, lease)
-			age := max(lease.runningTime(at)-sharedLinkWaitTime(lease.linkWait.total), 0)
+			age := max(lease.runningTime(at)-sharedNetworkWaitTime(lease.networkWait.total), 0)
 			activity.totalRunningTime += age
 			activity.runningPositions += batch.to - batch.from
 			if lease.runningTime(at) > minWorkPerSlot {
 				activity.longRunningBatches++
 			}
 			if age > minWorkPerSlot {
-				activity.longRunningExcludingLink++
+				activity.longRunningExcludingNetwork++
 			}
 		}
 	}
@@ -113,7 +113,7 @@ func (l *Ledger) stageLeasesWanted(stage *stage, activity stageActivity, maxLeas
 	job := stage.job
 	startsAt := job.SubmittedAt.Add(job.Settings.StartDelay.AsDuration())
 	switch {
-	case job.AwaitsUploads, job.IsPaused, l.livePredecessor(job) != nil, at < startsAt: // no batch may start
+	case job.AwaitsUploads, job.IsPaused, l.livePreviousIncrementalRun(job) != nil, at < startsAt: // no batch may start
 		return len(activity.runningLeases)
 	case stage.role == roleStream:
 		return min(1+l.executorsWanted(stage), maxLeases)
@@ -122,18 +122,18 @@ func (l *Ledger) stageLeasesWanted(stage *stage, activity stageActivity, maxLeas
 		return max(activity.longRunningBatches, 1)
 	}
 
-	justified := min(l.leasesJustifiedByWork(stage, activity, at), stage.leasesJustifiedByRate(activity), float64(maxLeases))
+	justified := min(l.leasesWantedForRemainingWork(stage, activity, at), stage.leasesUsableUnderRateLimit(activity), float64(maxLeases))
 	limit := min(max(int(math.Ceil(justified)), 1), cmp.Or(stage.maxUsableSlots(), maxLeases))
 	existing := len(activity.runningLeases) + activity.waitingBatches
-	available := existing + l.countCuttableBatches(stage, limit-existing)
+	available := existing + l.countLeasableNewBatches(stage, limit-existing)
 	return max(min(available, limit), activity.longRunningBatches)
 }
 
-// countCuttableBatches returns how many new batches could be cut and leased now. It stops counting at the given
+// countLeasableNewBatches returns how many new batches could be cut and leased now. It stops counting at the given
 // maximum.
-func (l *Ledger) countCuttableBatches(stage *stage, maxCount int) (n int) {
+func (l *Ledger) countLeasableNewBatches(stage *stage, maxCount int) (n int) {
 	request := l.sizingRequestAtSpeed(stage, stage.speed.meanPositionsPerSecond)
-	last := l.lastStartablePosition(stage)
+	last := l.lastAllowedBatchStart(stage)
 	for _, free := range stage.freePositions.List {
 		for from := free.From; from < free.To; from = l.nextBatchEnd(stage, from, free.To, request) {
 			if n >= maxCount || from > last {
@@ -145,14 +145,14 @@ func (l *Ledger) countCuttableBatches(stage *stage, maxCount int) (n int) {
 	return n
 }
 
-// leasesJustifiedByWork returns how many slots a job's remaining work justifies: that work divided by the time that
+// leasesWantedForRemainingWork returns how many slots a job's remaining work justifies: that work divided by the time that
 // each slot should work. There is no estimate of the work until a batch of the stage has finished. Until then, one
 // long-running batch is taken as evidence that every batch is worth a slot.
-func (l *Ledger) leasesJustifiedByWork(stage *stage, activity stageActivity, at model.Time) float64 {
+func (l *Ledger) leasesWantedForRemainingWork(stage *stage, activity stageActivity, at model.Time) float64 {
 	switch {
-	case stage.runsSteps() && stage.durable.DoneRanges.PositionCount > 0:
+	case stage.runsPlanSteps() && stage.durable.DoneRanges.PositionCount > 0:
 		return stage.remainingSlotSeconds(activity) / l.targetTimePerSlot(stage, at).Seconds()
-	case activity.longRunningExcludingLink == 0 && stage.knownMinBatchDuration <= minWorkPerSlot:
+	case activity.longRunningExcludingNetwork == 0 && stage.knownMinBatchDuration <= minWorkPerSlot:
 		return float64(len(activity.runningLeases))
 	case stage.hasRowLimit():
 		return float64(stage.plan.GetPrefixLimit())
@@ -167,9 +167,9 @@ func (s *stage) remainingSlotSeconds(activity stageActivity) float64 {
 	durable := s.durable
 	donePositions := float64(durable.DoneRanges.PositionCount)
 	secondsPerPosition := durable.TotalBatchTime.Seconds() / donePositions
-	secondsPerPosition *= 1 - float64(s.totalSharedLinkWait)/float64(max(s.totalWorkTime, 1)) // more slots won't speed up a link
+	secondsPerPosition *= 1 - float64(s.totalSharedNetworkWait)/float64(max(s.totalWorkTime, 1)) // more slots won't speed up a link
 	// Also consider the running batches, because the finished batches may have been the quick ones.
-	if activity.longRunningExcludingLink > 0 {
+	if activity.longRunningExcludingNetwork > 0 {
 		secondsPerPosition = max(secondsPerPosition, activity.totalRunningTime.Seconds()/float64(activity.runningPositions))
 	}
 
@@ -181,7 +181,7 @@ func (s *stage) remainingSlotSeconds(activity stageActivity) float64 {
 
 	for _, later := range s.job.Stages[s.index+1:] {
 		// Add the later stages only to the oldest stage's estimate, so that each stage is counted once.
-		if s == s.job.oldestStage() && later.DoneRanges.PositionCount == 0 {
+		if s == s.job.oldestOpenStage() && later.DoneRanges.PositionCount == 0 {
 			positionsLeft += float64(durable.PositionCount) * float64(later.ProgressWeight) / float64(max(durable.ProgressWeight, 1))
 		}
 	}
@@ -207,14 +207,14 @@ func (s *stage) meanBatchDuration() time.Duration {
 	return s.durable.TotalBatchTime / time.Duration(max(s.durable.BatchCount, 1))
 }
 
-// leasesJustifiedByRate returns how many leases a stage's rate limits can keep busy: the duration of a call, divided by
+// leasesUsableUnderRateLimit returns how many leases a stage's rate limits can keep busy: the duration of a call, divided by
 // the interval between two calls. The measured duration includes waiting for permits, so it is ignored while a
 // call is waiting.
-func (s *stage) leasesJustifiedByRate(activity stageActivity) float64 {
+func (s *stage) leasesUsableUnderRateLimit(activity stageActivity) float64 {
 	maxLeases := math.Inf(1)
 	for step, limiter := range s.job.stepRateLimiters {
 		switch permits := s.permittedCallsByStep[uint32(step)]; {
-		case limiter.interval == 0, !s.hasStep(uint32(step)), s.callPlan() == nil && permits == 0: // doesn't apply
+		case limiter.interval == 0, !s.hasStep(uint32(step)), s.userCallTraits() == nil && permits == 0: // doesn't apply
 		case len(limiter.pendingRequests) > 0:
 			maxLeases = min(maxLeases, float64(len(activity.runningLeases)))
 		default:

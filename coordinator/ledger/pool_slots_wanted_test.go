@@ -122,7 +122,7 @@ func wholeFilesPlan(n int) string {
 	return "stages=late files=1 fragments=3w" + strings.Repeat(",3w", n-1)
 }
 
-func TestPoolScaling_ConvergesInClosedLoop(t *testing.T) {
+func TestPoolScaling_WorkerCountConvergesToDemand(t *testing.T) {
 	for _, c := range []poolSimCase{
 		{name: "12 files of 40 s", submitArgs: "by=60s", planArgs: wholeFilesPlan(12), stageSlotSeconds: []int{480}, wantPeakWorkers: 12, wantPeakBySecond: 10, wantDoneBySecond: 60},
 		{name: "3 files of 30 s", submitArgs: "by=45s", planArgs: wholeFilesPlan(3), stageSlotSeconds: []int{90}, wantPeakWorkers: 3, wantPeakBySecond: 10, wantDoneBySecond: 45},

@@ -169,7 +169,7 @@ func BenchmarkPoolReport(b *testing.B) {
 				c.finishOldestLease(false)
 			}
 			for i := range size.workers {
-				c.step(ledger.WorkerAttached{Hello: workers.Hello{ID: model.WorkerID(fmt.Sprint("p", i)), Session: 1, Slots: workerSlots, AllocationTimeLeft: size.left}})
+				c.step(ledger.WorkerAttached{Hello: workers.Hello{ID: model.WorkerID(fmt.Sprint("p", i)), Session: 1, Slots: workerSlots, TimeUntilShutdown: size.left}})
 			}
 			c.now = c.now.Add(9 * time.Second)
 			start := cpuTime(b)

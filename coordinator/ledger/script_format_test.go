@@ -123,8 +123,8 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	if x.GpuMask != 0 {
 		s += fmt.Sprintf(" on GPUs %#b", x.GpuMask)
 	}
-	if x.CallStartWindow != nil {
-		s += fmt.Sprintf(", calls for %v", x.CallStartWindow.AsDuration().Round(time.Millisecond))
+	if x.TimeLimitForNewCalls != nil {
+		s += fmt.Sprintf(", calls for %v", x.TimeLimitForNewCalls.AsDuration().Round(time.Millisecond))
 	}
 	if x.IsLastCall {
 		s += ", last call"
@@ -188,8 +188,8 @@ func (h *harness) formatJob(id model.JobID) string {
 	if v.LastLostShuffleServer != "" {
 		s += ", started again without " + v.LastLostShuffleServer
 	}
-	if v.TypeWideningFailure != nil {
-		s += fmt.Sprintf(", started again with %s", v.TypeWideningFailure.Widenings[0].Wider)
+	if v.FailureRequiringWiderTypes != nil {
+		s += fmt.Sprintf(", started again with %s", v.FailureRequiringWiderTypes.Widenings[0].Wider)
 	}
 	if v.Failure != nil {
 		s += fmt.Sprintf("; %s: %s", v.Failure.Reason, v.Failure.Detail.GetMessage())

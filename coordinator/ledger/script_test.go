@@ -51,7 +51,7 @@ type harness struct {
 func newHarness(t *testing.T) *harness {
 	h := &harness{t: t, logID: 1, cfg: ledger.DefaultConfig(), leases: map[string]*workpb.Lease{}, sessionsByWorker: map[model.WorkerID]model.SessionID{}}
 	// Turn off the detection of suspended leaders, because scripts skip ahead in time without ticks.
-	h.cfg.SuspensionThreshold = 0
+	h.cfg.LeaderFreezeThreshold = 0
 	h.startNewTerm(state.New())
 	return h
 }
@@ -213,11 +213,11 @@ func (h *harness) runLine(line string) []string {
 		v, _ := h.ledger.JobView(h.parseJobID(a), h.now)
 		h.output = append(h.output, fmt.Sprintf("%d of %d positions, %d %ss", v.Stats.WorkDone, v.Stats.WorkTotal, v.Stats.Items.Done, v.Stats.Items.Unit))
 		for _, x := range v.SlowLeases {
-			h.output = append(h.output, fmt.Sprintf("batch %d is slow at %q", x.Batch, x.SlowRecord))
+			h.output = append(h.output, fmt.Sprintf("batch %d is slow at %q", x.Batch, x.SlowCallRecordName))
 		}
 	case "reasons":
 		v, _ := h.ledger.JobView(h.parseJobID(a), h.now)
-		for _, r := range v.SlowReasons {
+		for _, r := range v.SlownessReasons {
 			h.output = append(h.output, r.Kind+": "+r.Finding)
 		}
 	case "detail":
@@ -256,15 +256,15 @@ func (h *harness) configure(a scriptCommand) {
 		case "fanin":
 			c.MergeFanIn, c.MinMergeBytes = int(a.intArg(name)), 1
 		case "unread":
-			c.MaxUnreadBytes = a.intArg(name)
+			c.MaxUnreadResultBytes = a.intArg(name)
 		case "inline":
 			c.MaxInlineResultBytes = int(a.intArg(name))
 		case "largestage":
-			c.LargeStageBytes = a.intArg(name)
+			c.MinMultiSlotStageBytes = a.intArg(name)
 		case "exchange":
 			c.BatchSizing.MaxExchangeBatchBytes = a.intArg(name)
 		case "piece":
-			c.BatchSizing.ShuffleBlockBytes, c.BatchSizing.MinBlocksSavedByMerge = a.intArg(name), 1
+			c.BatchSizing.ShuffleBlockBytes, c.BatchSizing.MinShuffleBlocksSavedByMerge = a.intArg(name), 1
 		case "carry":
 			c.MaxInlineLeaseBytes = int(a.intArg(name))
 		case "inprocess":
@@ -296,7 +296,7 @@ func (h *harness) configure(a scriptCommand) {
 		case "lease":
 			c.Fleet.LeaseDuration, c.Fleet.ReconnectTimeout, c.Fleet.HeartbeatInterval = a.durationArg(name), a.durationArg(name), a.durationArg(name)/2
 		case "still":
-			c.SuspensionThreshold = a.durationArg(name)
+			c.LeaderFreezeThreshold = a.durationArg(name)
 		default:
 			h.t.Fatalf("unknown config setting %q", name)
 		}
@@ -333,7 +333,7 @@ func (h *harness) buildEvent(a scriptCommand) ledger.Event {
 	switch a.verb {
 	case "submit":
 		e := h.buildJobSubmitted(a)
-		if earlier := h.ledger.State().FindJobToContinue(e.Settings); earlier != nil {
+		if earlier := h.ledger.State().FindResumableJobForBookmark(e.Settings); earlier != nil {
 			e.RetryFirst = &ledger.JobRetried{Job: earlier.ID}
 		}
 		return e
@@ -363,7 +363,7 @@ func (h *harness) buildEvent(a scriptCommand) ledger.Event {
 		return ledger.ResultConsumed{Job: h.parseJobID(a), To: model.Position(a.intArg("to"))}
 	case "spilled":
 		r := model.Range{Job: h.parseJobID(a), Stage: int(a.intArg("stage")), From: model.Position(a.intArg("from")), To: model.Position(a.intArg("to"))}
-		return ledger.OutputSpilled{Range: r, Object: a.named["as"], Data: []byte(cmp.Or(a.named["of"], string(h.ledger.State().Job(r.Job).InlineData(r))))}
+		return ledger.OutputSpilled{Range: r, Object: a.named["as"], Data: []byte(cmp.Or(a.named["of"], string(h.ledger.State().Job(r.Job).InlineOutputData(r))))}
 	case "cordon", "uncordon":
 		return ledger.WorkersCordoned{Workers: workerIDs(a.positional), Cordoned: a.verb == "cordon"}
 	case "scale":
@@ -403,7 +403,7 @@ func (h *harness) buildWorkerEvent(a scriptCommand) ledger.Event {
 			e.Progress = append(e.Progress, &workpb.Progress{Fence: h.leaseByName(name).Fence, Bytes: a.intArg("read"), Status: a.named["status"], Records: a.intArg("records"), SlowRecord: a.named["slow"], FractionDone: float32(a.intArg("share")) / 100})
 		}
 		for _, p := range e.Progress {
-			p.InputName, p.CurrentCall, p.LinkWait = a.named["input"], parseCallItem(a), parseLinkWait(a)
+			p.InputName, p.CurrentCall, p.NetworkWait = a.named["input"], parseCallItem(a), parseLinkWait(a)
 		}
 		if wanted := a.intArg("wants"); wanted > 0 {
 			e.Progress[0].Stream = &pb.StreamStatus{WantedSlots: uint32(wanted)}
@@ -489,8 +489,8 @@ func (h *harness) buildWorkerAttached(a scriptCommand) ledger.Event {
 	e := ledger.WorkerAttached{Hello: workers.Hello{
 		ID: w, Session: session, Incarnation: uint64(a.intArg("inc")), Slots: int(max(a.intArg("slots"), 1)),
 		Labels: parseLabels(a.listArg("labels")), Processors: a.listArg("processors"), GPUs: int(a.intArg("gpus")), MemoryBytes: a.intArg("mib") << 20,
-		SupervisorID: uint64(a.intArg("supervisor")), AllocationTimeLeft: a.durationArg("left"), Host: a.named["host"],
-		LastCrash: workers.CrashReport{Count: uint32(a.intArg("crashes")), Reason: "was killed by SIGSEGV", WasDeliberate: a.named["fatal"] != ""},
+		SupervisorID: uint64(a.intArg("supervisor")), TimeUntilShutdown: a.durationArg("left"), Host: a.named["host"],
+		LastCrash: workers.CrashReport{Count: uint32(a.intArg("crashes")), Reason: "was killed by SIGSEGV", WasDeliberateExit: a.named["fatal"] != ""},
 	}}
 	if a.hasWord("port") {
 		e.ExchangeAddress = string(w) + ":1"
@@ -529,7 +529,7 @@ func (h *harness) buildOutcome(a scriptCommand, name string) *workpb.Outcome {
 		records = a.intArg("records")
 	}
 	o := &workpb.Outcome{
-		Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: class, Elapsed: durationpb.New(a.durationArg("took")), LinkWait: parseLinkWait(a),
+		Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: class, Elapsed: durationpb.New(a.durationArg("took")), NetworkWait: parseLinkWait(a),
 		Counters: &pb.Counters{RecordsIn: records, RecordsOut: records, RecordsSkipped: a.intArg("skipped")},
 	}
 	// Simulate a faulty worker that reports this outcome under another lease's fence.
@@ -621,12 +621,12 @@ func mustParseRate(text string) *pb.Rate {
 
 // parseLinkWait returns the link report for arguments such as "link=5s via=store". The default is the link to the
 // coordinator.
-func parseLinkWait(a scriptCommand) *workpb.LinkWait {
+func parseLinkWait(a scriptCommand) *workpb.NetworkWait {
 	if a.named["link"] == "" {
 		return nil
 	}
 	via := workpb.Link_value["LINK_"+strings.ToUpper(cmp.Or(a.named["via"], "coordinator"))]
-	wait := &workpb.LinkWait{Time: durationpb.New(a.durationArg("link")), Link: workpb.Link(via), ShuffleServer: a.named["shuffle_server"]}
+	wait := &workpb.NetworkWait{Time: durationpb.New(a.durationArg("link")), Link: workpb.Link(via), ShuffleServer: a.named["shuffle_server"]}
 	if wait.ShuffleServer != "" {
 		wait.ShuffleServerTime = wait.Time
 	}

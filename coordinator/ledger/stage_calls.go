@@ -18,10 +18,10 @@ import (
 // counts the records that had to be passed to the user's code more than once. Its batches may also end before they
 // reach the end of their range; see stage_early_stop.go.
 
-// callPlan returns the plan's description of how the stage calls the user's code, or nil if the stage makes no such
+// userCallTraits returns the plan's description of how the stage calls the user's code, or nil if the stage makes no such
 // calls.
-func (s *stage) callPlan() *workpb.CallTraits {
-	if !s.runsSteps() {
+func (s *stage) userCallTraits() *workpb.CallTraits {
+	if !s.runsPlanSteps() {
 		return nil
 	}
 	return s.plan.Calls
@@ -32,13 +32,13 @@ func (s *stage) callPlan() *workpb.CallTraits {
 func (s *stage) isSizedByCallTime() bool {
 	cut := s.plan.GetCut()
 	bySpeed := cut.GetRule().IsLate() && !cut.GetWholeFiles()
-	return bySpeed && s.callPlan() != nil && s.hasRecordLayout()
+	return bySpeed && s.userCallTraits() != nil && s.hasRecordBasedPositions()
 }
 
 // resultUrgency returns how urgently the stage's results are wanted.
 func (s *stage) resultUrgency() batching.ResultUrgency {
 	switch {
-	case !s.job.DeliversUnordered(s.job.LastPipelineStage(s.index)):
+	case !s.job.DeliversOutputsUnordered(s.job.LastPipelineStage(s.index)):
 		return batching.UrgencyNone
 	case slices.ContainsFunc(s.plan.Steps, invokesPerItem):
 		return batching.UrgencyBatchPerCall
@@ -60,27 +60,27 @@ func (s *stage) runsOnlyInvocations() bool {
 
 // batchesCanEndEarly reports whether a worker may report a batch as done up to some record, and leave the rest.
 func (s *stage) batchesCanEndEarly() bool {
-	return s.callPlan().GetMayStop() && s.hasRecordLayout() && !model.HasIndivisibleBatches(s.plan)
+	return s.userCallTraits().GetMayStop() && s.hasRecordBasedPositions() && !model.HasIndivisibleBatches(s.plan)
 }
 
 // callWindowTimeoutDivisor limits a batch's window for starting calls to a quarter of its time limit.
 const callWindowTimeoutDivisor = 4
 
-// callStartWindow returns how long a batch may keep starting new calls, or 0 for no limit. The duration is chosen so
+// timeLimitForNewCalls returns how long a batch may keep starting new calls, or 0 for no limit. The duration is chosen so
 // that the batch ends well before its time limit.
-func (l *Ledger) callStartWindow(batch *batch, worker *workers.Worker) time.Duration {
+func (l *Ledger) timeLimitForNewCalls(batch *batch, worker *workers.Worker) time.Duration {
 	stage := batch.stage
 	if batch.kind != model.KindProcess || !stage.isSizedByCallTime() || !stage.batchesCanEndEarly() {
 		return 0
 	}
 
 	cost := stage.costs.costOnWorker(worker)
-	window := stage.callBatchSizer.CallStartWindow(stage.layout, batch.from, batch.to, &l.cfg.BatchSizing, cost)
+	window := stage.callBatchSizer.TimeLimitForNewCalls(stage.layout, batch.from, batch.to, &l.cfg.BatchSizing, cost)
 	return min(window, cmp.Or(l.attemptTimeout(batch)/callWindowTimeoutDivisor, math.MaxInt64))
 }
 
-// elapsedExcludingLoading returns the duration of an attempt, minus the time needed to start its process.
-func elapsedExcludingLoading(o *workpb.Outcome) time.Duration {
+// elapsedExcludingProcessStart returns the duration of an attempt, minus the time needed to start its process.
+func elapsedExcludingProcessStart(o *workpb.Outcome) time.Duration {
 	return o.Elapsed.AsDuration() - o.LoadTime.AsDuration()
 }
 
@@ -99,17 +99,17 @@ func (s *stage) maxBatchSizeForRowLimit(slots int) model.Position {
 	return model.Position(max(min(size, float64(s.durable.PositionCount)), 1))
 }
 
-// lastNeededPosition returns the last position that may have to be processed to satisfy a LIMIT. Once the finished
+// lastPositionNeededForLimit returns the last position that may have to be processed to satisfy a LIMIT. Once the finished
 // batches have enough results, only the gaps between these batches still have to be processed. The result is also never
 // past a bad record that would fail the job.
-func (s *stage) lastNeededPosition() model.Position {
+func (s *stage) lastPositionNeededForLimit() model.Position {
 	durable := s.durable
 	last := s.durable.PositionCount
-	if s.callPlan() == nil || !s.hasRowLimit() {
+	if s.userCallTraits() == nil || !s.hasRowLimit() {
 		return last
 	}
 
-	if batch := s.firstFatalBadBatch; batch != nil && batch.phase != batchDropped {
+	if batch := s.firstFatalBadRecordBatch; batch != nil && batch.phase != batchDropped {
 		last = batch.from
 	}
 
@@ -131,14 +131,14 @@ func (s *stage) lastNeededPosition() model.Position {
 func (b *batch) recordFatalBadRecord() {
 	stage := b.stage
 	failsJob := !stage.job.allowsBadRecords() && !b.isExemptFromMaxBad()
-	if failsJob && b.from < stage.lastNeededPosition() {
-		stage.firstFatalBadBatch = b
+	if failsJob && b.from < stage.lastPositionNeededForLimit() {
+		stage.firstFatalBadRecordBatch = b
 	}
 }
 
 // hasSuccessfulCall reports whether the stage makes calls, and has finished a record without skipping it.
 func (s *stage) hasSuccessfulCall() bool {
-	return s.callPlan() != nil && s.durable.Counters.GetRecordsIn() > s.durable.Counters.GetRecordsSkipped()
+	return s.userCallTraits() != nil && s.durable.Counters.GetRecordsIn() > s.durable.Counters.GetRecordsSkipped()
 }
 
 // seemsToFailEveryCall reports whether the user's function seems to be broken, as opposed to some records being bad.
@@ -155,29 +155,29 @@ func (s *stage) seemsToFailEveryCall(failedBatch *batch) bool {
 		return span.Value != failedBatch && span.Value.kind != model.KindDeadLetter
 	}
 	hasMoreInput := s.freePositions.PositionCount > 0 || durable.InputStillGrowing
-	return failed >= minBadRecordCutoff || !hasMoreInput && !slices.ContainsFunc(s.batches.List, maySucceed)
+	return failed >= minBadRecordSearchLimit || !hasMoreInput && !slices.ContainsFunc(s.batches.List, maySucceed)
 }
 
 // recordLostCalls records that the user's code has seen a lease's records, although the lease's results are lost.
 func (ls *lease) recordLostCalls() {
 	if stage := ls.batch.stage; ls.kind == model.KindProcess && stage.runsUserCode() && stage.role != roleStream {
-		stage.alreadyCalledPositions.Add(ls.batch.from, ls.batch.to)
+		stage.positionsSeenByUserCode.Add(ls.batch.from, ls.batch.to)
 	}
 }
 
-// consumeRepeatedRecords removes an outcome's range from alreadyCalledPositions. It returns the outcome's counters,
+// tallyReprocessedRecords removes an outcome's range from positionsSeenByUserCode. It returns the outcome's counters,
 // with RecordsRepeated raised by the records that earlier attempts also received. The number is an upper bound, because
 // it is unknown how far those attempts got.
-func (s *stage) consumeRepeatedRecords(o *workpb.Outcome) *pb.Counters {
+func (s *stage) tallyReprocessedRecords(o *workpb.Outcome) *pb.Counters {
 	r := model.RangeFromProto(o.Range)
-	before := s.alreadyCalledPositions.PositionCount
-	if o.Counters == nil || !s.alreadyCalledPositions.Overlaps(r.From, r.To) {
+	before := s.positionsSeenByUserCode.PositionCount
+	if o.Counters == nil || !s.positionsSeenByUserCode.Overlaps(r.From, r.To) {
 		return o.Counters
 	}
 
-	s.alreadyCalledPositions.Subtract(r.From, r.To)
+	s.positionsSeenByUserCode.Subtract(r.From, r.To)
 	counters := model.ShallowCopy(o.Counters)
-	repeatedFraction := float64(before-s.alreadyCalledPositions.PositionCount) / float64(r.To-r.From)
+	repeatedFraction := float64(before-s.positionsSeenByUserCode.PositionCount) / float64(r.To-r.From)
 	counters.RecordsRepeated = max(counters.RecordsRepeated, int64(math.Round(repeatedFraction*float64(counters.RecordsIn))))
 	return counters
 }

@@ -33,7 +33,7 @@ func (c *stageCosts) costOnWorker(worker *workers.Worker) batching.CostEstimate 
 
 // recordBatchCost records the timing of a successful batch, if the sizes of the stage's batches follow measurements.
 func (l *Ledger) recordBatchCost(stage *stage, lease *lease, o *workpb.Outcome) {
-	if !stage.hasRecordLayout() || !stage.plan.GetCut().GetRule().IsLate() {
+	if !stage.hasRecordBasedPositions() || !stage.plan.GetCut().GetRule().IsLate() {
 		return
 	}
 
@@ -60,21 +60,21 @@ func (l *Ledger) recordBatchCost(stage *stage, lease *lease, o *workpb.Outcome) 
 func (s *stage) batchTiming(lease *lease, outcome *workpb.Outcome) batching.BatchTiming {
 	seeking := outcome.SeekTime.AsDuration()
 	// The wait for the link may overlap the seeking and the loading, so subtract them to avoid counting time twice.
-	onLink := max(linkWaitTime(outcome.LinkWait)-seeking-outcome.LoadTime.AsDuration(), 0)
+	onLink := max(networkWaitTime(outcome.NetworkWait)-seeking-outcome.LoadTime.AsDuration(), 0)
 	stoppedWithoutFailure := outcome.EarlyStop != nil && outcome.EarlyStop.Failure == nil
 	timing := batching.BatchTiming{
-		From:              model.Position(outcome.Range.From),
-		PositionCount:     model.Position(outcome.Range.To - outcome.Range.From),
-		RunTime:           elapsedExcludingLoading(outcome) - seeking - onLink,
-		SeekTime:          seeking,
-		CallWaitTime:      outcome.RetryTime.AsDuration(),
-		HandedBackRecords: stoppedWithoutFailure || outcome.ReturnedFrom > 0,
-		CallStartWindow:   lease.callStartWindow,
-		PredatesReset:     lease.grantedAt < s.recordsReturnedAt,
+		From:                       model.Position(outcome.Range.From),
+		PositionCount:              model.Position(outcome.Range.To - outcome.Range.From),
+		RunTime:                    elapsedExcludingProcessStart(outcome) - seeking - onLink,
+		SeekTime:                   seeking,
+		RateLimitAndRetryTime:      outcome.RetryTime.AsDuration(),
+		ReturnedUnprocessedRecords: stoppedWithoutFailure || outcome.ReturnedFrom > 0,
+		TimeLimitForNewCalls:       lease.timeLimitForNewCalls,
+		PredatesSlowStartReset:     lease.grantedAt < s.recordsReturnedAt,
 	}
 
 	if slices.ContainsFunc(s.userSteps, s.callsGrowWithBatch) {
-		timing.CallWaitTime += outcome.RateWait.AsDuration()
+		timing.RateLimitAndRetryTime += outcome.RateWait.AsDuration()
 	} else {
 		// A single call waits for a single permit, so a smaller batch would wait just as long.
 		timing.RunTime -= outcome.RateWait.AsDuration()
@@ -116,9 +116,9 @@ func (l *Ledger) timeoutForBatchSizing(stage *stage) time.Duration {
 func (l *Ledger) addFixedCostToView(view *placement.JobView, stage *stage) {
 	cost := stage.costs.latestCost
 	isUrgent := stage.isSizedByCallTime() && stage.callBatchSizer.Urgency != batching.UrgencyNone
-	needsLongerBatches := cost.AmortizedSeconds() > l.cfg.BatchSizing.TargetDuration.Seconds()
+	needsLongerBatches := cost.SecondsToAmortizeFixedCost() > l.cfg.BatchSizing.TargetDuration.Seconds()
 	if needsLongerBatches && !isUrgent && stage.plan.GetCut().GetMaxFiles() != 1 {
 		perBatch := time.Duration(cost.FixedSeconds * float64(time.Second))
-		view.FixedCosts = append(view.FixedCosts, placement.FixedCost{Stage: stage.index, PerBatch: perBatch})
+		view.FixedBatchCosts = append(view.FixedBatchCosts, placement.FixedBatchCost{Stage: stage.index, PerBatch: perBatch})
 	}
 }

@@ -31,11 +31,11 @@ func (l *Ledger) handleEarlyStop(lease *lease, worker *workers.Worker, outcome *
 		l.handleSuccessfulOutcome(lease, worker, done)
 		callRetries = 0 // already counted with the finished positions
 	case lease == nil: // there is nothing to accept or to end
-	case lease.isDuplicate:
+	case lease.hasSpeculativeAttempts:
 		l.endLease(lease, endReturned, "")
 	default:
 		l.endLease(lease, endReported, "")
-		stage.bottleneckMeter.RecordOutcomeTimes(outcome)
+		stage.bottleneckMetrics.RecordOutcomeTimes(outcome)
 		stage.job.unloggedSlotTime.Retried += lease.slotTime(outcome.Elapsed.AsDuration())
 		if batch := lease.batch; batch.to == failedTo {
 			failed = batch
@@ -43,7 +43,7 @@ func (l *Ledger) handleEarlyStop(lease *lease, worker *workers.Worker, outcome *
 			l.cancelRange(stage, batch.from, batch.to, "the batch has stopped")
 		}
 	}
-	l.needsFleetPass = true
+	l.needsOfferToAllWorkers = true
 
 	// Create a batch for the failed record, unless it already has one or is done. Recording the outcome may also have
 	// ended the stage, through a LIMIT or too many bad records.
@@ -135,20 +135,20 @@ func (l *Ledger) handleFinalCallFailure(batch *batch, worker *workers.Worker, at
 		ItemRetriesExhausted: true,
 		CallRetries:          attemptErr.callRetries,
 	})
-	l.applyVerdict(batch, l.buildFailedBatch(batch).DecideAfterLastCall())
+	l.applyFailureVerdict(batch, l.summarizeFailedBatch(batch).DecideAfterFinalCallFailure())
 }
 
 // recordFailedCall adds a failed attempt to the batch's history. In that attempt, all calls for the batch's record
 // have failed.
 func (b *batch) recordFailedCall() {
-	retries := b.stage.callPlan().GetRetries()
+	retries := b.stage.userCallTraits().GetRetries()
 	if !b.callRetriesExhausted {
 		b.attemptsUsed += retries
 	}
 	if retries > 0 {
-		b.stage.alreadyCalledPositions.Add(b.from, b.to)
+		b.stage.positionsSeenByUserCode.Add(b.from, b.to)
 	}
 	b.isIndivisible = true
 	b.callRetriesExhausted = true
-	b.firstRetryNumber = 0
+	b.nextCallRetryNumber = 0
 }

@@ -18,24 +18,26 @@ import (
 // their order nor their sizes, a range has the same inputs under every leader.
 
 // readsSource reports whether the stage's batches read fragments of the job's source.
-func (s *stage) readsSource() bool { return s.runsSteps() && model.IsScanStage(s.plan) }
+func (s *stage) readsSource() bool { return s.runsPlanSteps() && model.IsScanStage(s.plan) }
 
-// isCutByUpstreamRecords reports whether the stage's positions are the records of earlier stages.
-func (s *stage) isCutByUpstreamRecords() bool {
-	return s.runsSteps() && model.ReadsUpstreamRecords(s.plan)
+// readsUpstreamRecords reports whether the stage's positions are the records of earlier stages.
+func (s *stage) readsUpstreamRecords() bool {
+	return s.runsPlanSteps() && model.ReadsUpstreamRecords(s.plan)
 }
 
-// hasRecordLayout reports whether the stage's positions refer to records, either in the source or in the outputs of
+// hasRecordBasedPositions reports whether the stage's positions refer to records, either in the source or in the outputs of
 // earlier stages.
-func (s *stage) hasRecordLayout() bool { return s.readsSource() || s.isCutByUpstreamRecords() }
+func (s *stage) hasRecordBasedPositions() bool { return s.readsSource() || s.readsUpstreamRecords() }
 
-// isPartitioned reports whether the stage's batches are ranges of partitions.
-func (s *stage) isPartitioned() bool { return s.runsSteps() && model.IsPartitioned(s.plan) }
+// readsShufflePartitions reports whether the stage's batches are ranges of partitions.
+func (s *stage) readsShufflePartitions() bool {
+	return s.runsPlanSteps() && model.ReadsShufflePartitions(s.plan)
+}
 
 // isInIteration reports whether the stage is part of a round of an iteration.
 func (s *stage) isInIteration() bool {
-	step := model.EnclosingIteration(s.job.Plan, s.targetStageIndex)
-	return step != nil && s.targetStageIndex >= int(step.First)
+	step := model.EnclosingIteration(s.job.Plan, s.indexOrMergeConsumerIndex)
+	return step != nil && s.indexOrMergeConsumerIndex >= int(step.First)
 }
 
 // outputsReadBy yields the inputs of a read. Each input is a range with an output, along with the number of the
@@ -59,20 +61,20 @@ func (j *job) outputsReadBy(read *workpb.StageRead) iter.Seq2[int, *state.Output
 
 // sumStageInputs returns the total sizes and the number of the outputs that a stage reads.
 func (j *job) sumStageInputs(index int) (input batching.ExchangeInput, count int) {
-	input = batching.ExchangeInput{Cut: j.StagePlan(index).Cut, PartitionCount: j.Stages[index].PositionCount}
+	input = batching.ExchangeInput{CutPolicy: j.StagePlan(index).Cut, PartitionCount: j.Stages[index].PositionCount}
 	for _, read := range model.StageReads(j.Plan, index) {
 		sum := &input.BroadcastBytes
-		if model.DividesRecords(read) {
+		if model.DividesRecordsAmongBatches(read) {
 			sum = &input.PartitionedBytes
 		}
-		input.IsKeyed = input.IsKeyed || model.DividesRecordsByKey(read)
+		input.IsSortedByKey = input.IsSortedByKey || model.DividesRecordsByKey(read)
 
 		for _, span := range j.outputsReadBy(read) {
 			count++
 			if count > maxMeasuredOutputs {
 				return input, count
 			}
-			*sum += batching.CappedOutputBytes(span.Value)
+			*sum += batching.OverflowSafeOutputBytes(span.Value)
 		}
 	}
 	return input, count
@@ -82,7 +84,7 @@ func (j *job) sumStageInputs(index int) (input batching.ExchangeInput, count int
 // limit is above MaxOutputsReadPerStage, because merges may still reduce the number of outputs.
 const maxMeasuredOutputs = 1 << 22
 
-// recordStageInputSizes records the size of a stage's inputs. If the stage reads too many outputs, recheckJob later
+// recordStageInputSizes records the size of a stage's inputs. If the stage reads too many outputs, failOrRequeueJob later
 // fails the job.
 func (l *Ledger) recordStageInputSizes(stage *stage) {
 	input, count := stage.job.sumStageInputs(stage.index)
@@ -91,7 +93,7 @@ func (l *Ledger) recordStageInputSizes(stage *stage) {
 	if count > l.cfg.MaxOutputsReadPerStage {
 		stage.upstreamReads = nil
 		stage.hasTooManyInputs = true
-		l.setJobTimer(stage.job, l.now, l.recheckJob)
+		l.setJobTimer(stage.job, l.now, l.failOrRequeueJob)
 	}
 }
 
@@ -103,7 +105,7 @@ const perLeaseInlineDivisor = 32
 // spillOversizedInputs moves a stage's inline inputs into objects if they are too large to be sent in a lease.
 func (l *Ledger) spillOversizedInputs(stage *stage) {
 	limit := l.cfg.MaxInlineLeaseBytes
-	if stage.hasRecordLayout() || stage.isPartitioned() || stage.isInIteration() {
+	if stage.hasRecordBasedPositions() || stage.readsShufflePartitions() || stage.isInIteration() {
 		limit /= perLeaseInlineDivisor
 	}
 
@@ -113,14 +115,14 @@ func (l *Ledger) spillOversizedInputs(stage *stage) {
 			inlineBytes += len(span.Value.GetInlineData())
 		}
 	}
-	stage.awaitsSpill = inlineBytes > limit
-	if !stage.awaitsSpill {
+	stage.awaitsInputSpill = inlineBytes > limit
+	if !stage.awaitsInputSpill {
 		return
 	}
 
 	for _, read := range stage.upstreamReads {
 		for index, span := range stage.job.outputsReadBy(read) {
-			l.spillInlineGroup(stage, index, span, 1)
+			l.spillInlineOutputs(stage, index, span, 1)
 		}
 	}
 }
@@ -132,7 +134,7 @@ func (s *stage) assignInputPositions() {
 
 	var last *state.OutputSpan
 	for _, last = range s.job.outputsReadBy(s.plan.Reads[0]) {
-		if from, records := s.inputsByPosition.PositionCount, state.CappedOutputRecords(last.Value); records > 0 {
+		if from, records := s.inputsByPosition.PositionCount, state.OverflowSafeOutputRecords(last.Value); records > 0 {
 			s.inputsByPosition.Insert(from, from+records, last)
 		}
 	}
@@ -178,13 +180,13 @@ func (b *batch) upstreamOutputs(read *workpb.StageRead) (list []*workpb.Output) 
 
 	// A forwarded output is not divided. It goes to the batch that contains its position, which follows from the
 	// bytes that precede it.
-	size := func(span *state.OutputSpan) int64 { return max(batching.CappedOutputBytes(span.Value), 1) }
+	size := func(span *state.OutputSpan) int64 { return max(batching.OverflowSafeOutputBytes(span.Value), 1) }
 	var before, total int64
 	for _, span := range job.outputsReadBy(read) {
 		total += size(span)
 	}
 	for _, span := range job.outputsReadBy(read) {
-		if at := batching.ForwardedOutputPosition(before, size(span), total, b.stage.durable.PositionCount); b.from <= at && at < b.to {
+		if at := batching.PartitionForWholeOutput(before, size(span), total, b.stage.durable.PositionCount); b.from <= at && at < b.to {
 			list = append(list, span.Value)
 		}
 		before += size(span)
@@ -196,7 +198,7 @@ func (b *batch) upstreamOutputs(read *workpb.StageRead) (list []*workpb.Output) 
 // During a retry of dead letters, it deletes only the outputs of an iteration's rounds, because the other folders also
 // hold the job's earlier result.
 func (l *Ledger) dropUnneededOutputs(job *job) {
-	l.dropOutputs(job.LastConsumedOutputs(), 0, endOfInput)
+	l.dropOutputs(job.LastConsumedPipelineOutputs(), 0, endOfInput)
 
 	for _, dropped := range job.LastDroppedOutputs() {
 		switch {

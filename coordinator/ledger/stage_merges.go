@@ -11,11 +11,11 @@ import (
 // starts its first batch. A merge replaces neighbouring outputs with a single output, and is logged as one fact. Merges
 // run in rounds, each of which covers the outputs of one earlier stage.
 
-// nextMergeRound returns the next round of merges that a stage needs before it starts. The results are the earlier
+// nextInputMergeRound returns the next round of merges that a stage needs before it starts. The results are the earlier
 // stage whose outputs must be merged, and the ranges to merge.
-func (l *Ledger) nextMergeRound(stage *stage) (upstreamStage int, ranges [][2]model.Position) {
-	if !stage.isPartitioned() {
-		return stage.index - 1, l.rangesToCombine(stage)
+func (l *Ledger) nextInputMergeRound(stage *stage) (upstreamStage int, ranges [][2]model.Position) {
+	if !stage.readsShufflePartitions() {
+		return stage.index - 1, l.inputRangesToCombine(stage)
 	}
 	if stage.durable.DoneRanges.PositionCount > 0 {
 		return 0, nil
@@ -25,7 +25,7 @@ func (l *Ledger) nextMergeRound(stage *stage) (upstreamStage int, ranges [][2]mo
 	input, _ := job.sumStageInputs(stage.index)
 	for _, index := range job.stagesReadByKey(stage.plan) {
 		durable := job.Stages[index]
-		ranges := input.PlanMerges(durable.DoneRanges.List, &durable.DeadLetteredRanges, &l.cfg.BatchSizing)
+		ranges := input.PlanOutputMerges(durable.DoneRanges.List, &durable.DeadLetteredRanges, &l.cfg.BatchSizing)
 		if len(ranges) > 0 && !job.mustKeepRecordOrder(index) {
 			return int(index), ranges
 		}
@@ -37,7 +37,7 @@ func (l *Ledger) nextMergeRound(stage *stage) (upstreamStage int, ranges [][2]mo
 func (j *job) stagesReadByKey(stagePlan *workpb.StagePlan) (stages []uint32) {
 	for _, read := range stagePlan.Reads {
 		for _, n := range read.Stages {
-			if model.DividesRecordsByKey(read) && model.HasKeyedOutput(j.StagePlan(int(n))) {
+			if model.DividesRecordsByKey(read) && model.HasKeySortedOutput(j.StagePlan(int(n))) {
 				stages = append(stages, n)
 			}
 		}
@@ -59,14 +59,14 @@ func (j *job) mustKeepRecordOrder(stage uint32) bool {
 // dropUnneededOutputs would not know the names of the merged inputs. During a retry of dead letters, an exchange's
 // inputs are kept, because the retry may be undone.
 func (s *stage) dropsMergedInputs() bool {
-	isExchange := model.HasKeyedOutput(s.plan) && s.job.ProgressBeforeRetry == nil
+	isExchange := model.HasKeySortedOutput(s.plan) && s.job.ProgressBeforeRetry == nil
 	return s.role == roleMerge && (isExchange || s.job.MayRewriteOutputs(s.index))
 }
 
-// rangesToCombine returns the ranges of a stage's inputs that should be merged before the stage starts. Inputs are
+// inputRangesToCombine returns the ranges of a stage's inputs that should be merged before the stage starts. Inputs are
 // merged only if there are many of them, their total size is large, and the stage that wrote them has a combiner.
-func (l *Ledger) rangesToCombine(stage *stage) (ranges [][2]model.Position) {
-	if stage.index < 2 || !model.CollectsPreviousStage(stage.job.Plan, stage.index) {
+func (l *Ledger) inputRangesToCombine(stage *stage) (ranges [][2]model.Position) {
+	if stage.index < 2 || !model.ReadsPreviousStageInOneBatch(stage.job.Plan, stage.index) {
 		return nil
 	}
 	upstream := stage.job.Stages[stage.index-1]

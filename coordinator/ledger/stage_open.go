@@ -12,9 +12,9 @@ import (
 // the slots that it can't use, so that a worker seldom has to return to a stage after it has unloaded that stage's
 // tables.
 
-// oldestStage returns the job's oldest open stage. For a stream or a commit, which always run alone, this is the only
+// oldestOpenStage returns the job's oldest open stage. For a stream or a commit, which always run alone, this is the only
 // open stage.
-func (j *job) oldestStage() *stage { return j.openStages[0] }
+func (j *job) oldestOpenStage() *stage { return j.openStages[0] }
 
 // openStageAt returns the open stage whose leases have the given stage number in their ranges, or nil.
 func (j *job) openStageAt(index int) *stage {
@@ -47,20 +47,20 @@ func (j *job) findReadyBatch(match func(*batch) bool) *batch {
 // stageForRange returns the open stage that a range belongs to, or nil. The range's job must be live.
 func (l *Ledger) stageForRange(r model.Range) *stage { return l.liveJobs[r.Job].openStageAt(r.Stage) }
 
-// updateOpenStages releases the scheduling state of the stages that have ended, and sets it up for each stage that has
+// releaseEndedAndStartNextStages releases the scheduling state of the stages that have ended, and sets it up for each stage that has
 // newly opened.
-func (l *Ledger) updateOpenStages(job *job, ended ...*stage) {
+func (l *Ledger) releaseEndedAndStartNextStages(job *job, ended ...*stage) {
 	job.openStages = slices.DeleteFunc(slices.Clone(job.openStages), func(stage *stage) bool { return slices.Contains(ended, stage) })
 	for _, index := range job.OpenStages() {
-		if job.findStage(func(stage *stage) bool { return stage.targetStageIndex == index }) == nil {
+		if job.findStage(func(stage *stage) bool { return stage.indexOrMergeConsumerIndex == index }) == nil {
 			l.openStage(job, index)
 		}
 	}
 
 	// Release the ended stages last, so that the new stages can reuse their worker groups.
 	for _, stage := range ended {
-		l.saveStageFindings(stage)
-		l.releaseStage(stage)
+		l.saveStageBottlenecks(stage)
+		l.releaseEndedStage(stage)
 	}
 }
 
@@ -71,9 +71,9 @@ func (l *Ledger) cancelAllBatches(job *job, reason string) {
 	}
 }
 
-// offerToJob returns the job's next batch for a worker, from the first open stage that has one. The search also ends
+// offerWorkerToJob returns the job's next batch for a worker, from the first open stage that has one. The search also ends
 // at a stage that has work but needs a free slot for it, so that a later stage doesn't overtake that stage.
-func (l *Ledger) offerToJob(job *job, worker *workers.Worker) (*batch, offerResult) {
+func (l *Ledger) offerWorkerToJob(job *job, worker *workers.Worker) (*batch, workerOfferResult) {
 	for _, stage := range l.stagesInOfferOrder(job, worker) {
 		if !stage.isSchedulable {
 			continue
@@ -88,7 +88,7 @@ func (l *Ledger) offerToJob(job *job, worker *workers.Worker) (*batch, offerResu
 // stagesInOfferOrder returns a job's open stages in the order in which they are offered a worker's slot. In a pipeline,
 // the last stage goes first. But a stage that waits for this worker goes before stages that can run elsewhere.
 func (l *Ledger) stagesInOfferOrder(job *job, worker *workers.Worker) []*stage {
-	if !job.oldestStage().inPipeline() {
+	if !job.oldestOpenStage().inPipeline() {
 		return job.openStages
 	}
 
@@ -113,8 +113,8 @@ func (l *Ledger) wouldGetTooFewSlots(batch *batch, worker *workers.Worker) bool 
 		return false
 	}
 
-	if batch.isPlaceholder {
+	if batch.isUncutPlaceholder {
 		batch = new(l.batchSizedForWorker(stage, worker, batch.from, batch.to))
 	}
-	return l.getsAllFreeSlots(batch) && l.inputBytes(batch) >= l.cfg.LargeStageBytes && l.hasJobLeaseOn(stage.job, worker)
+	return l.getsAllFreeSlots(batch) && l.inputBytes(batch) >= l.cfg.MinMultiSlotStageBytes && l.hasJobLeaseOn(stage.job, worker)
 }

@@ -16,7 +16,7 @@ import (
 //
 //  1. When a producer finishes a range, feedConsumerStage makes the new records available for the consumer's batches.
 //  2. resizePipelineQueues decides how many records should wait in each queue, so that no stage runs out of work.
-//  3. maxBatchPositions keeps a producer's batches small enough for that queue, and lastProducerPosition stops the
+//  3. maxBatchPositions keeps a producer's batches small enough for that queue, and producerBackpressureLimit stops the
 //     producer while the queue is full (backpressure).
 //
 // A free slot goes to the last stage that can use it.
@@ -28,7 +28,7 @@ const (
 	// records for queuedBatchesPerSlot calls, even if they exceed this limit.
 	maxQueuedBytesPerSlot = 16 << 20
 	// maxBacklogQueueFactor limits the finished outputs that can't enter a queue yet because an earlier batch is slow.
-	// They may total maxBacklogQueueFactor times the queue's size, or Config.MaxUnreadBytes if that is more.
+	// They may total maxBacklogQueueFactor times the queue's size, or Config.MaxUnreadResultBytes if that is more.
 	maxBacklogQueueFactor = 4
 	// producerWarmUpPeriod is the warm-up period that follows a producer's first finished batch. During this period,
 	// new batches may not get far ahead of the producer's unfinished batches, which are often slow only because their
@@ -46,12 +46,14 @@ type pipelineState struct {
 	knownPositionCount   model.Position // the stage's number of positions when extendConsumerInput last ran
 	bytesPerQueuedRecord float64        // the size of the latest records in the stage's queue; 0 if unknown
 	targetQueueRecords   float64        // the target number of records in the stage's queue
-	jobWideGroup         *workerGroup   // the group of the workers that can run any stage of the job
+	jobWideWorkerGroup   *workerGroup   // the group of the workers that can run any stage of the job
 	warmWorkerState
 }
 
-func (s *stage) inPipeline() bool         { return s.pipeline.jobWideGroup != nil }
-func (s *stage) readsPipelineQueue() bool { return s.runsSteps() && s.job.IsPipelineConsumer(s.index) }
+func (s *stage) inPipeline() bool { return s.pipeline.jobWideWorkerGroup != nil }
+func (s *stage) readsPipelineQueue() bool {
+	return s.runsPlanSteps() && s.job.IsPipelineConsumer(s.index)
+}
 
 // consumerStage returns the stage that reads this stage's records through a queue, or nil.
 func (s *stage) consumerStage() *stage {
@@ -66,7 +68,7 @@ func (l *Ledger) initPipelineStage(opened *stage) {
 	anyStage := &stage{job: opened.job, plan: &workpb.StagePlan{}}
 	opened.pipeline = pipelineState{
 		knownPositionCount: opened.durable.PositionCount,
-		jobWideGroup:       l.acquireGroup(anyStage),
+		jobWideWorkerGroup: l.acquireWorkerGroup(anyStage),
 		warmWorkerState:    warmWorkerState{peakLeasesByWorker: map[model.WorkerID]int{}},
 	}
 	if opened.readsPipelineQueue() {
@@ -88,7 +90,7 @@ func (l *Ledger) extendConsumerInput(stage *stage) {
 	durable := stage.durable
 	if n := len(durable.InputQueue.List); n > 0 {
 		last := durable.InputQueue.List[n-1]
-		stage.pipeline.bytesPerQueuedRecord = float64(batching.CappedOutputBytes(last.Value)) / float64(last.To-last.From)
+		stage.pipeline.bytesPerQueuedRecord = float64(batching.OverflowSafeOutputBytes(last.Value)) / float64(last.To-last.From)
 	}
 	estimatedBytes := min(stage.pipeline.bytesPerQueuedRecord*float64(durable.PositionCount), maxSizeEstimate)
 	stage.layout = batching.NewRecordLayout(stage.plan.Cut, durable.PositionCount, int64(estimatedBytes))
@@ -98,13 +100,13 @@ func (l *Ledger) extendConsumerInput(stage *stage) {
 		// New leases must depend on all facts so far. If a failover lost one of these facts, the same positions
 		// could refer to different records.
 		stage.pipeline.knownPositionCount = durable.PositionCount
-		stage.requiredFacts = l.state.FactCount
+		stage.factsRequiredByLeases = l.state.FactCount
 	}
 }
 
-// stagesEndingWith takes a stage that has just ended. It returns that stage, and the other stages of the same pipeline
+// stagesCompletedAlongWith takes a stage that has just ended. It returns that stage, and the other stages of the same pipeline
 // that are now complete too.
-func (j *job) stagesEndingWith(ended *stage) []*stage {
+func (j *job) stagesCompletedAlongWith(ended *stage) []*stage {
 	if !ended.inPipeline() {
 		return []*stage{ended}
 	}
@@ -113,7 +115,7 @@ func (j *job) stagesEndingWith(ended *stage) []*stage {
 
 // positionsPerCall returns the number of positions that one call of the user's code processes.
 func (s *stage) positionsPerCall() model.Position {
-	return model.Position(max(s.callPlan().GetPositions(), 1))
+	return model.Position(max(s.userCallTraits().GetPositions(), 1))
 }
 
 // roundDownToWholeCalls rounds down the end of a free range so that the range holds only complete calls. It applies to
@@ -171,7 +173,7 @@ func (l *Ledger) typicalBatchRecords(stage *stage) float64 {
 	if stage.isSizedByCallTime() {
 		return float64(stage.callBatchSizer.SteadyStateSize(&l.cfg.BatchSizing, maxPositions, stage.costs.latestCost))
 	}
-	seconds := max(l.cfg.BatchSizing.TargetDuration.Seconds(), stage.costs.latestCost.AmortizedSeconds())
+	seconds := max(l.cfg.BatchSizing.TargetDuration.Seconds(), stage.costs.latestCost.SecondsToAmortizeFixedCost())
 	return min(max(stage.speed.meanPositionsPerSecond*seconds, minQueryBatchRecords), float64(cmp.Or(maxPositions, endOfInput)))
 }
 
@@ -190,15 +192,15 @@ func (l *Ledger) maxBatchPositions(stage *stage) model.Position {
 	return model.Position(min(math.Ceil(recordsPerBatch/stage.outputRecordsPerPosition()), maxSizeEstimate))
 }
 
-// lastProducerPosition applies backpressure to a producer. It returns the last position at which the producer may start
+// producerBackpressureLimit applies backpressure to a producer. It returns the last position at which the producer may start
 // a batch, or noStartablePosition. A producer never has to wait while its consumer is out of work.
-func (l *Ledger) lastProducerPosition(producer, consumer *stage) model.Position {
+func (l *Ledger) producerBackpressureLimit(producer, consumer *stage) model.Position {
 	produced, consumed := producer.durable, consumer.durable
 	targetRecords := consumer.pipeline.targetQueueRecords
 	recordBytes := consumer.pipeline.bytesPerQueuedRecord
 	exceedsBacklog := func(bytes float64, outputs int) bool {
-		maxBytes := max(float64(l.cfg.MaxUnreadBytes), maxBacklogQueueFactor*targetRecords*recordBytes)
-		return bytes >= maxBytes || outputs >= unorderedUnreadFactor*l.cfg.MaxUnreadOutputs
+		maxBytes := max(float64(l.cfg.MaxUnreadResultBytes), maxBacklogQueueFactor*targetRecords*recordBytes)
+		return bytes >= maxBytes || outputs >= unorderedUnreadFactor*l.cfg.MaxUnreadResultOutputs
 	}
 
 	// Stop if the consumer has enough records, or if one of its unfinished batches keeps too much in the queue.
@@ -220,13 +222,13 @@ func (l *Ledger) lastProducerPosition(producer, consumer *stage) model.Position 
 	return produced.PositionCount
 }
 
-// schedulingGroup returns the group of workers to which a job is offered. The argument is the job's first open stage
+// workerGroupForScheduling returns the group of workers to which a job is offered. The argument is the job's first open stage
 // that has a batch to lease.
-func (j *job) schedulingGroup(first *stage) *workerGroup {
+func (j *job) workerGroupForScheduling(first *stage) *workerGroup {
 	if j.findStage(func(stage *stage) bool { return stage.isSchedulable && stage.group != first.group }) == nil {
 		return first.group
 	}
-	return cmp.Or(first.pipeline.jobWideGroup, first.group)
+	return cmp.Or(first.pipeline.jobWideWorkerGroup, first.group)
 }
 
 // pipelineBadRecordAllowance returns how many records a stage may dead-letter under a percentage limit. The stages of a

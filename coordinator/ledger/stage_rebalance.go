@@ -12,31 +12,31 @@ import (
 // ranges again into enough batches for the idle slots.
 
 const (
-	// costlyBatchTargetFactor sets the running time at which a batch counts as costly. That time is
-	// costlyBatchTargetFactor times Config.TargetDuration, plus one more Config.TargetDuration for every
+	// slowForSizeTargetFactor sets the running time at which a batch counts as costly. That time is
+	// slowForSizeTargetFactor times Config.TargetDuration, plus one more Config.TargetDuration for every
 	// Config.InitialMaxBytes bytes of the batch's input.
-	costlyBatchTargetFactor = 3
+	slowForSizeTargetFactor = 3
 	// minRebalanceParts is the minimum number of new batches for each costly batch that is stopped. With fewer, cutting
 	// again would not make up for the lost work.
 	minRebalanceParts = 2
 )
 
-// rebalanceIfCostly stops a stage's batches, and cuts their ranges into smaller batches that use all slots. It does so
+// splitSlowBatchesOverIdleSlots stops a stage's batches, and cuts their ranges into smaller batches that use all slots. It does so
 // if slots are idle while most of the stage runs much longer than its size suggests. A stage is rebalanced at most
 // once.
-func (l *Ledger) rebalanceIfCostly(stage *stage) {
-	if !stage.isSizedByExchange() || stage.job.IsPaused || stage.job.user.isAtQuota() {
+func (l *Ledger) splitSlowBatchesOverIdleSlots(stage *stage) {
+	if !stage.isBatchCountLimitedByShuffle() || stage.job.IsPaused || stage.job.user.isAtQuota() {
 		return
 	}
 
 	request := l.sizingRequestAtSpeed(stage, 0)
-	request.FreePositions = stage.durable.PositionCount
+	request.UnassignedPositions = stage.durable.PositionCount
 	request.IsComputeHeavy = true
 	var costly []*batch
 	var costlyPositions model.Position
 	for _, span := range stage.batches.List {
 		batch := span.Value
-		if !l.isUnexpectedlyCostly(batch) {
+		if !l.isBatchSlowForItsSize(batch) {
 			continue
 		}
 		size := batch.to - batch.from
@@ -47,7 +47,7 @@ func (l *Ledger) rebalanceIfCostly(stage *stage) {
 		}
 	}
 
-	usableSlots := min(len(costly)+len(stage.duplicateLeases)+l.fleet.FreeSlots, request.Slots)
+	usableSlots := min(len(costly)+len(stage.speculatedLeases)+l.fleet.FreeSlots, request.Slots)
 	coversMostOfStage := costlyPositions > stage.durable.PositionCount/2
 	if !coversMostOfStage || usableSlots < minRebalanceParts*len(costly) {
 		return
@@ -59,29 +59,29 @@ func (l *Ledger) rebalanceIfCostly(stage *stage) {
 	for _, batch := range costly {
 		l.cancelRange(stage, batch.from, batch.to, "the batch is divided among idle slots")
 	}
-	l.needsFleetPass = true
+	l.needsOfferToAllWorkers = true
 	l.requeueJob(stage.job)
 }
 
-// isSizedByExchange reports whether the stage's number of batches is limited by the size of an exchange.
-func (s *stage) isSizedByExchange() bool {
-	if !s.runsSteps() || s.wasRebalanced || s.runsUserCode() {
+// isBatchCountLimitedByShuffle reports whether the stage's number of batches is limited by the size of an exchange.
+func (s *stage) isBatchCountLimitedByShuffle() bool {
+	if !s.runsPlanSteps() || s.wasRebalanced || s.runsUserCode() {
 		return false
 	}
-	return s.canCutAtAnyRecord() && (s.inputSizes.IsKeyed || model.HasKeyedOutput(s.plan))
+	return s.canCutAtAnyRecord() && (s.inputSizes.IsSortedByKey || model.HasKeySortedOutput(s.plan))
 }
 
-// isUnexpectedlyCostly reports whether a batch has run, without a failure, for much longer than its size would suggest.
-func (l *Ledger) isUnexpectedlyCostly(batch *batch) bool {
+// isBatchSlowForItsSize reports whether a batch has run, without a failure, for much longer than its size would suggest.
+func (l *Ledger) isBatchSlowForItsSize(batch *batch) bool {
 	if batch.phase != batchLeased || batch.lease.isQueued() {
 		return false
 	}
-	if batch.firstFailedAt != 0 || batch.needsIsolation {
+	if batch.firstFailedAt != 0 || batch.needsCrashIsolation {
 		return false
 	}
 
 	sizing := &l.cfg.BatchSizing
-	runningTime := batch.lease.runningTime(l.now) - batch.lease.estimatedLinkWait(l.now)
-	allowedTargetDurations := costlyBatchTargetFactor + l.inputBytes(batch)/sizing.InitialMaxBytes
+	runningTime := batch.lease.runningTime(l.now) - batch.lease.estimatedNetworkWait(l.now)
+	allowedTargetDurations := slowForSizeTargetFactor + l.inputBytes(batch)/sizing.InitialMaxBytes
 	return runningTime/sizing.TargetDuration >= time.Duration(allowedTargetDurations)
 }

@@ -62,15 +62,17 @@ func (s *stage) isUnbounded() bool { return roleTraits[s.role].isUnbounded }
 // commitsOutput reports whether the stage is one of the steps that commit the job's output files.
 func (s *stage) commitsOutput() bool { return roleTraits[s.role].commitsOutput }
 
-// runsSteps reports whether the stage runs the steps of its plan. Planning and merges don't.
-func (s *stage) runsSteps() bool { return s.batchKind() == model.KindProcess }
+// runsPlanSteps reports whether the stage runs the steps of its plan. Planning and merges don't.
+func (s *stage) runsPlanSteps() bool { return s.batchKind() == model.KindProcess }
 
 // grantsLeaseKind reports whether the stage's batches can have leases of a kind.
 func (s *stage) grantsLeaseKind(kind model.LeaseKind) bool {
-	return kind == s.batchKind() || s.runsSteps() && model.IsBadRecordSearch(kind)
+	return kind == s.batchKind() || s.runsPlanSteps() && model.IsBisectOrDeadLetterLease(kind)
 }
 
-func (ls *lease) isDriver() bool { return ls.batch.stage.role == roleStream && !ls.isExecutor() }
+func (ls *lease) isStreamDriver() bool {
+	return ls.batch.stage.role == roleStream && !ls.isStreamExecutor()
+}
 
-// isExecutor reports whether the lease is one of a stream's executors.
-func (ls *lease) isExecutor() bool { return ls.kind == model.KindExecute }
+// isStreamExecutor reports whether the lease is one of a stream's executors.
+func (ls *lease) isStreamExecutor() bool { return ls.kind == model.KindExecute }

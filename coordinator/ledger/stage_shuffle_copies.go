@@ -12,27 +12,27 @@ import (
 // An output that stays on its worker has a second copy on that worker's partner. This file
 //
 //  1. names the partner in each lease (chooseShufflePartner),
-//  2. has the copies of losing attempts deleted (dropLosingCopies), and
-//  3. has an output uploaded to the store when one of its copies is lost (repairOutput).
+//  2. has the copies of losing attempts deleted (dropStaleShuffleCopies), and
+//  3. has an output uploaded to the store when one of its copies is lost (uploadOutputIfCopyLost).
 //
 // The ledger doesn't track repairs. They follow from the logged outputs and from the workers that are alive, so a new
 // leader orders the same ones, and a worker skips those that it has already made.
 
 // chooseShufflePartner returns the partner for a worker's lease, or nil if the output must go to the store.
 func (l *Ledger) chooseShufflePartner(stage *stage, worker *workers.Worker) *workpb.ShuffleServer {
-	if !acceptsShuffleCopies(worker) || !stage.job.MayKeepOutputsLocal(stage.index) {
+	if !acceptsShuffleCopies(worker) || !stage.job.MayKeepOutputsOnWorkers(stage.index) {
 		return nil
 	}
 
 	group := stage.group
-	if group.partnersFleetVersion != l.fleet.ReadySetVersion {
-		group.partnersByWorker = assignPartners(group.members)
-		group.partnersFleetVersion = l.fleet.ReadySetVersion
+	if group.partnersComputedAtVersion != l.fleet.ReadyWorkersVersion {
+		group.shufflePartnersByWorker = assignPartners(group.members)
+		group.partnersComputedAtVersion = l.fleet.ReadyWorkersVersion
 	}
 
-	partner := group.partnersByWorker[worker.ID]
+	partner := group.shufflePartnersByWorker[worker.ID]
 	// After a failover, the workers that have yet to attach may be on other hosts.
-	if partner == nil || partner.Host == worker.Host && len(l.awaitedWorkers) > 0 {
+	if partner == nil || partner.Host == worker.Host && len(l.workersAwaitedAfterFailover) > 0 {
 		return nil
 	}
 	return &workpb.ShuffleServer{Worker: string(partner.ID), Address: partner.ExchangeAddress, Incarnation: partner.Incarnation}
@@ -107,61 +107,61 @@ type unclaimedShuffleCopy struct {
 	kind model.LeaseKind
 }
 
-// recordUnclaimedCopy remembers that an ended lease may have left a copy with its partner.
-func (j *job) recordUnclaimedCopy(lease *lease) {
+// recordUnclaimedShuffleCopy remembers that an ended lease may have left a copy with its partner.
+func (j *job) recordUnclaimedShuffleCopy(lease *lease) {
 	wroteNoObject := model.IsSuccess(lease.outcome.GetClass()) && lease.outcome.Output.GetObject() == ""
 	if lease.shufflePartner != nil && !wroteNoObject {
 		drop := DropShuffleCopy{Worker: model.WorkerID(lease.shufflePartner.Worker), Range: lease.batch.inputRange(), Fence: lease.fence}
-		j.unclaimedCopies = append(j.unclaimedCopies, unclaimedShuffleCopy{DropShuffleCopy: drop, kind: lease.kind})
+		j.unclaimedShuffleCopies = append(j.unclaimedShuffleCopies, unclaimedShuffleCopy{DropShuffleCopy: drop, kind: lease.kind})
 	}
 }
 
-// claimCopyAndRepair keeps the partner's copy of an accepted output, and repairs the output if a copy is already lost.
-func (l *Ledger) claimCopyAndRepair(job *job, o *workpb.Outcome) {
+// keepAndRepairShuffleCopy keeps the partner's copy of an accepted output, and repairs the output if a copy is already lost.
+func (l *Ledger) keepAndRepairShuffleCopy(job *job, o *workpb.Outcome) {
 	if o.Output.GetPartner() == nil {
 		return
 	}
 	fence := model.FenceFromProto(o.Fence)
-	job.unclaimedCopies = slices.DeleteFunc(job.unclaimedCopies, func(c unclaimedShuffleCopy) bool { return c.Fence == fence })
-	l.repairOutput(o.Output) // the partner may have died since it acknowledged the copy
+	job.unclaimedShuffleCopies = slices.DeleteFunc(job.unclaimedShuffleCopies, func(c unclaimedShuffleCopy) bool { return c.Fence == fence })
+	l.uploadOutputIfCopyLost(o.Output) // the partner may have died since it acknowledged the copy
 }
 
-// dropLosingCopies deletes the copies of attempts that can no longer win. Their producers can't be relied on to do
+// dropStaleShuffleCopies deletes the copies of attempts that can no longer win. Their producers can't be relied on to do
 // that, because they may be dead.
-func (l *Ledger) dropLosingCopies(job *job) {
-	undecided := job.unclaimedCopies[:0]
-	for _, c := range job.unclaimedCopies {
+func (l *Ledger) dropStaleShuffleCopies(job *job) {
+	undecided := job.unclaimedShuffleCopies[:0]
+	for _, c := range job.unclaimedShuffleCopies {
 		if l.staleAttemptReason(c.Fence, c.kind, c.Range) == "" {
 			undecided = append(undecided, c)
 		} else {
 			l.emitWhenDurable(c.DropShuffleCopy)
 		}
 	}
-	job.unclaimedCopies = undecided
+	job.unclaimedShuffleCopies = undecided
 }
 
-// repairWorkerOutputs checks the outputs that name a worker. It is called when the worker is gone, and also when it
+// repairWorkerShuffleCopies checks the outputs that name a worker. It is called when the worker is gone, and also when it
 // attaches, because it may be a new process, or a survivor that has missed an order.
-func (l *Ledger) repairWorkerOutputs(id model.WorkerID) {
+func (l *Ledger) repairWorkerShuffleCopies(id model.WorkerID) {
 	for _, job := range l.state.Jobs {
 		if job.Phase.HasEnded() {
 			continue
 		}
 		for o := range job.LocalOutputs() {
 			if o.ShuffleServer.Worker == string(id) || o.Partner.GetWorker() == string(id) {
-				l.repairOutput(o)
+				l.uploadOutputIfCopyLost(o)
 			}
 		}
 	}
 }
 
-// repairOutput asks for the remaining copy of an output to be uploaded, if the other one is lost. If both are lost,
+// uploadOutputIfCopyLost asks for the remaining copy of an output to be uploaded, if the other one is lost. If both are lost,
 // the output may be in the store already, so only a reader can tell whether the job must restart.
-func (l *Ledger) repairOutput(o *workpb.Output) {
-	if producer := l.attachedShuffleServer(o.ShuffleServer); producer != nil && l.mayHaveLostCopies(o.Partner) {
+func (l *Ledger) uploadOutputIfCopyLost(o *workpb.Output) {
+	if producer := l.attachedShuffleServer(o.ShuffleServer); producer != nil && l.mayHaveLostShuffleCopies(o.Partner) {
 		l.emit(RepairOutput{Worker: producer.ID, Session: producer.Session, Object: o.Object})
 	}
-	if partner := l.attachedShuffleServer(o.Partner); partner != nil && l.mayHaveLostCopies(o.ShuffleServer) {
+	if partner := l.attachedShuffleServer(o.Partner); partner != nil && l.mayHaveLostShuffleCopies(o.ShuffleServer) {
 		l.emit(RepairOutput{Worker: partner.ID, Session: partner.Session, Object: o.Object})
 	}
 }
@@ -175,11 +175,11 @@ func (l *Ledger) attachedShuffleServer(server *workpb.ShuffleServer) *workers.Wo
 	return worker
 }
 
-// mayHaveLostCopies reports whether a shuffle server is forgotten, dead, or replaced by a new process. It is also true
+// mayHaveLostShuffleCopies reports whether a shuffle server is forgotten, dead, or replaced by a new process. It is also true
 // for a worker that drains or refuses copies, which may discard those whose outputs have not been accepted yet.
-func (l *Ledger) mayHaveLostCopies(server *workpb.ShuffleServer) bool {
+func (l *Ledger) mayHaveLostShuffleCopies(server *workpb.ShuffleServer) bool {
 	worker := l.fleet.Get(model.WorkerID(server.GetWorker()))
-	if worker == nil || !worker.IsExpected || worker.IsDead(l.now) {
+	if worker == nil || !worker.IsAttachedOrMayReturn || worker.IsDead(l.now) {
 		return true
 	}
 	isReplaced := worker.Session != 0 && worker.Incarnation != server.GetIncarnation()

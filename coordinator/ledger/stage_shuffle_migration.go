@@ -15,21 +15,21 @@ import (
 // explains the whole protocol; the ledger's part is as follows.
 //
 //  1. handleUnreachableShuffle ends the reader's lease, and creates a migration for each server that it couldn't reach.
-//  2. requestMigrations asks those servers to move the job's outputs to the store, while the job waits.
+//  2. requestOutputMigrations asks those servers to move the job's outputs to the store, while the job waits.
 //  3. A migration ends when its server confirms it or is given up on, and the batch then runs again.
 //  4. If a lease that was granted after the migrations still can't fetch the output, it is lost and the job restarts.
 
 // outputMigration is a request for a shuffle server to move a job's outputs to the store.
 type outputMigration struct {
-	worker               model.WorkerID
-	reportedBy           model.WorkerID  // the worker that could not fetch an output
-	sentInSession        model.SessionID // the session to which the order was sent; 0 for none
-	hasEnded             bool            // the shuffle server has answered, or is gone
-	lastLeaseNumberAtEnd uint64          // the latest lease number at the time when the request ended
+	worker                model.WorkerID
+	reportedUnreachableBy model.WorkerID  // the worker that could not fetch an output
+	sentInSession         model.SessionID // the session to which the order was sent; 0 for none
+	hasEnded              bool            // the shuffle server has answered, or is gone
+	lastLeaseNumberAtEnd  uint64          // the latest lease number at the time when the request ended
 
 	// A request that ended without an answer is repeated if its worker returns, but only once, so that a worker that
 	// keeps disappearing can't stall the job.
-	isConfirmed, isRepeated bool
+	isConfirmedByWorker, wasResent bool
 }
 
 // migrationForWorker returns the job's migration request to the given worker, or nil.
@@ -43,8 +43,8 @@ func (j *job) pendingMigration() *outputMigration {
 }
 
 func (j *job) findMigration(match func(*outputMigration) bool) *outputMigration {
-	if i := slices.IndexFunc(j.migrations, match); i >= 0 {
-		return j.migrations[i]
+	if i := slices.IndexFunc(j.outputMigrations, match); i >= 0 {
+		return j.outputMigrations[i]
 	}
 	return nil
 }
@@ -58,10 +58,10 @@ func (l *Ledger) handleUnreachableShuffle(lease *lease, outcome *workpb.Outcome)
 	// If the job was already waiting for a shuffle server, a timer is already set.
 	wasWaiting := job.pendingMigration() != nil
 
-	for _, m := range job.migrations {
-		mayRepeat := m.hasEnded && !m.isConfirmed && !m.isRepeated
+	for _, m := range job.outputMigrations {
+		mayRepeat := m.hasEnded && !m.isConfirmedByWorker && !m.wasResent
 		if mayRepeat && l.mayConfirmMigration(l.fleet.Get(m.worker)) {
-			*m = outputMigration{worker: m.worker, reportedBy: m.reportedBy, isRepeated: true}
+			*m = outputMigration{worker: m.worker, reportedUnreachableBy: m.reportedUnreachableBy, wasResent: true}
 		}
 	}
 
@@ -77,37 +77,37 @@ func (l *Ledger) handleUnreachableShuffle(lease *lease, outcome *workpb.Outcome)
 
 	for _, name := range outcome.UnreachableShuffleServers {
 		if worker := model.WorkerID(name); shuffleServers[worker] && job.migrationForWorker(worker) == nil {
-			job.migrations = append(job.migrations, &outputMigration{worker: worker, reportedBy: lease.worker.ID})
+			job.outputMigrations = append(job.outputMigrations, &outputMigration{worker: worker, reportedUnreachableBy: lease.worker.ID})
 		}
 	}
 
 	l.endLease(lease, endStopped, "")
 	if !wasWaiting {
-		l.requestMigrations(job)
+		l.requestOutputMigrations(job)
 	}
 }
 
 // wasGrantedAfterMigration reports whether a lease was granted after the end of a migration.
 func (l *Ledger) wasGrantedAfterMigration(lease *lease, m *outputMigration) bool {
-	return m.hasEnded && lease.fence.Term == l.term && lease.fence.LeaseNumber > m.lastLeaseNumberAtEnd
+	return m.hasEnded && lease.fence.Term == l.leaderTerm && lease.fence.LeaseNumber > m.lastLeaseNumberAtEnd
 }
 
-// requestMigrations sends a job's unanswered migration requests. It gives up on shuffle servers that are dead, or have
+// requestOutputMigrations sends a job's unanswered migration requests. It gives up on shuffle servers that are dead, or have
 // been silent for one lease duration. It reschedules itself until the wait is over, because an order is lost when its
 // session breaks.
-func (l *Ledger) requestMigrations(job *job) {
-	for _, m := range job.migrations {
+func (l *Ledger) requestOutputMigrations(job *job) {
+	for _, m := range job.outputMigrations {
 		switch worker := l.fleet.Get(m.worker); {
 		case m.hasEnded:
 		case !l.mayConfirmMigration(worker):
-			l.endMigration(job, m)
+			l.endOutputMigration(job, m)
 		case worker.IsAttached && worker.Session != m.sentInSession:
 			m.sentInSession = worker.Session
-			l.emit(MigrateOutputs{Worker: worker.ID, Session: worker.Session, Job: job.ID, ReportedBy: m.reportedBy})
+			l.emit(MigrateOutputs{Worker: worker.ID, Session: worker.Session, Job: job.ID, ReportedBy: m.reportedUnreachableBy})
 		}
 	}
 	if job.pendingMigration() != nil {
-		l.setJobTimer(job, l.now.Add(l.cfg.Fleet.HeartbeatInterval), l.requestMigrations)
+		l.setJobTimer(job, l.now.Add(l.cfg.Fleet.HeartbeatInterval), l.requestOutputMigrations)
 	}
 }
 
@@ -116,7 +116,7 @@ func (l *Ledger) mayConfirmMigration(worker *workers.Worker) bool {
 	if worker == nil || worker.IsDead(l.now) {
 		return false
 	}
-	silentSince := max(lastReachableAt(worker), l.resumedAt)
+	silentSince := max(lastReachableAt(worker), l.resumedFromFreezeAt)
 	return l.now < silentSince.Add(l.cfg.Fleet.LeaseDuration)
 }
 
@@ -135,12 +135,12 @@ func (l *Ledger) handleOutputsMigrated(e OutputsMigrated) {
 		return
 	}
 	if m := job.migrationForWorker(e.Worker); m != nil && !m.hasEnded && m.sentInSession == e.Session {
-		m.isConfirmed = true
-		l.endMigration(job, m)
+		m.isConfirmedByWorker = true
+		l.endOutputMigration(job, m)
 	}
 }
 
-func (l *Ledger) endMigration(job *job, m *outputMigration) {
+func (l *Ledger) endOutputMigration(job *job, m *outputMigration) {
 	m.hasEnded = true
 	m.lastLeaseNumberAtEnd = l.lastLeaseNumber
 	l.requeueJob(job)

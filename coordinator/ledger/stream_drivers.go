@@ -19,9 +19,9 @@ import (
 // batches are preempted first.
 const driverPreemptionWaitFactor = 2
 
-// driverReservation is a set of slots on a worker that is reserved for a stream's next driver lease. The reservation
+// streamDriverReservation is a set of slots on a worker that is reserved for a stream's next driver lease. The reservation
 // lasts until the worker is next offered leases.
-type driverReservation struct {
+type streamDriverReservation struct {
 	job       *job
 	slotCount int
 }
@@ -34,23 +34,23 @@ func (s *stage) driverLease() *lease {
 	return s.batches.List[0].Value.lease
 }
 
-// passesSlotsToDriver reports whether the slots of a successful lease should be reserved for the next driver lease of
+// passesSlotsToStreamDriver reports whether the slots of a successful lease should be reserved for the next driver lease of
 // its job. Besides driver leases, this applies to the planning lease of a job that replaces a stream, because the
 // planning may have run in the old stream's slot.
-func (ls *lease) passesSlotsToDriver() bool {
-	return ls.isDriver() || ls.kind == model.KindPlan && ls.batch.stage.job.Settings.ReplacedJob != 0
+func (ls *lease) passesSlotsToStreamDriver() bool {
+	return ls.isStreamDriver() || ls.kind == model.KindPlan && ls.batch.stage.job.Settings.ReplacedJob != 0
 }
 
 // reserveSlotsForDriver reserves the slots of an ended lease for the next driver lease of its job.
 func (l *Ledger) reserveSlotsForDriver(lease *lease) {
 	load := l.loadsByWorker[lease.worker]
-	reservation := driverReservation{job: lease.batch.stage.job, slotCount: lease.slots}
+	reservation := streamDriverReservation{job: lease.batch.stage.job, slotCount: lease.slots}
 	load.driverReservations = append(load.driverReservations, reservation)
 }
 
 // nextDriverBatch returns a stream's next batch if the stream is waiting for a driver lease, and nil otherwise.
 func (l *Ledger) nextDriverBatch(job *job) *batch {
-	if stage := job.oldestStage(); job.queue != nil && stage.role == roleStream && stage.driverLease() == nil {
+	if stage := job.oldestOpenStage(); job.queue != nil && stage.role == roleStream && stage.driverLease() == nil {
 		return l.peekNextBatch(stage)
 	}
 	return nil
@@ -64,10 +64,10 @@ func (l *Ledger) tryGrantReservedDriver(worker *workers.Worker) bool {
 		reserved := load.driverReservations[0]
 		load.driverReservations = slices.Delete(load.driverReservations, 0, 1)
 
-		stage := reserved.job.oldestStage()
+		stage := reserved.job.oldestOpenStage()
 		batch := l.nextDriverBatch(reserved.job)
 		lacksGPUs := stage.needs.GPUs > 0 && l.chooseGPUs(stage, worker) == 0
-		fits := batch != nil && !lacksGPUs && stage.group.slotsForMemory(worker) <= max(reserved.slotCount, 1)
+		fits := batch != nil && !lacksGPUs && stage.group.slotsForDeclaredMemory(worker) <= max(reserved.slotCount, 1)
 		if !fits || reserved.job.user.isAtQuota() || !l.canRunDriverOn(batch, worker) {
 			continue
 		}
@@ -77,7 +77,7 @@ func (l *Ledger) tryGrantReservedDriver(worker *workers.Worker) bool {
 			return true
 		}
 
-		if batch.isPlaceholder {
+		if batch.isUncutPlaceholder {
 			batch = l.addBatch(stage, batch.from, l.batchSizedForWorker(stage, worker, batch.from, batch.to).to)
 		}
 		worker.LeaseCredit--
@@ -97,7 +97,7 @@ func (l *Ledger) canRunDriverOn(batch *batch, worker *workers.Worker) bool {
 func (l *Ledger) batchOutrankingDriver(stream *job, worker *workers.Worker) *batch {
 	for job := range l.queuedJobsForWorker(worker) {
 		if l.outranksStreamDriver(job, stream) {
-			if batch, _ := l.offerToStage(job.firstSchedulableStage(), worker); batch != nil {
+			if batch, _ := l.offerWorkerToStage(job.firstSchedulableStage(), worker); batch != nil {
 				return batch
 			}
 		}
@@ -112,19 +112,19 @@ func (l *Ledger) outranksStreamDriver(job, stream *job) bool {
 	case model.JobID(job.Settings.ReplacedJob) == stream.ID:
 		return job.leaseCount == 0
 	// The driver stays, because the other job can take the slot of one of the stream's executors instead.
-	case slices.ContainsFunc(stream.oldestStage().executors.leases, isUsableByJob):
+	case slices.ContainsFunc(stream.oldestOpenStage().executors.leases, isUsableByJob):
 		return false
 	case job.fairShare.priority != stream.fairShare.priority:
 		return job.fairShare.priority > stream.fairShare.priority
 	}
 
-	hasWaitedLong := l.now.Sub(job.waitingSince) >= driverPreemptionWaitFactor*l.cfg.PreemptAfter
+	hasWaitedLong := l.now.Sub(job.awaitingLeaseSince) >= driverPreemptionWaitFactor*l.cfg.PreemptAfter
 	return hasWaitedLong && job.user.runningSlots < stream.user.runningSlots
 }
 
-// isStarvedByDrivers reports whether a batch would never get a slot on a worker, because streams' drivers occupy all
+// isStarvedByStreamDrivers reports whether a batch would never get a slot on a worker, because streams' drivers occupy all
 // slots and the batch can't displace any driver.
-func (l *Ledger) isStarvedByDrivers(batch *batch, worker *workers.Worker) bool {
+func (l *Ledger) isStarvedByStreamDrivers(batch *batch, worker *workers.Worker) bool {
 	job := batch.stage.job
 	wouldYield := func(lease *lease) bool {
 		stream := lease.batch.stage.job
@@ -141,7 +141,7 @@ func (l *Ledger) placeStreamDrivers() {
 		switch stage := l.stagesWithExecutors[i]; {
 		case stage.driverLease() != nil:
 		case stage.job.IsPaused:
-			l.endExecutors(stage, "the job is paused")
+			l.endStreamExecutors(stage, "the job is paused")
 			l.grantLeases()
 		default:
 			if lease := l.executorToEvictForDriver(stage); lease != nil {
@@ -156,7 +156,7 @@ func (l *Ledger) placeStreamDrivers() {
 // executorToEvictForDriver returns one of the stream's executors whose slot the driver could take now, or nil.
 func (l *Ledger) executorToEvictForDriver(stage *stage) *lease {
 	batch := l.nextDriverBatch(stage.job)
-	isForStream := func(r driverReservation) bool { return r.job == stage.job }
+	isForStream := func(r streamDriverReservation) bool { return r.job == stage.job }
 	awaitsCredit := func(worker *workers.Worker) bool { // the driver will start there, so no executor has to go
 		return worker.IsReady() && slices.ContainsFunc(l.loadsByWorker[worker].driverReservations, isForStream)
 	}

@@ -24,15 +24,15 @@ const (
 	minExecutorRegrantDelay = time.Second
 )
 
-// executorSet is the state of a stream's executors.
-type executorSet struct {
+// streamExecutorSet is the state of a stream's executors.
+type streamExecutorSet struct {
 	leases          []*lease          // in grant order
 	ineligibilities ineligibilityList // workers whose executors have failed
 }
 
 // maxExecutors returns the maximum number of executors for a stream. It leaves one slot for the stream's driver.
 func (l *Ledger) maxExecutors(stage *stage) int {
-	return min(cmp.Or(stage.concurrencyLimit(), maxStreamSlots), maxStreamSlots, l.coreLeaseLimit(stage)) - 1
+	return min(cmp.Or(stage.concurrencyLimit(), maxStreamSlots), maxStreamSlots, l.leaseLimitWithoutUserCode(stage)) - 1
 }
 
 // executorsWanted returns how many executors a stream should have. It returns 0 while the stream has no driver.
@@ -43,11 +43,11 @@ func (l *Ledger) executorsWanted(stage *stage) int {
 	return min(int(stage.streamStatus.WantedSlots)-1, l.maxExecutors(stage))
 }
 
-// needsExecutor reports whether a stage should get another executor now.
-func (l *Ledger) needsExecutor(stage *stage) bool {
+// needsStreamExecutor reports whether a stage should get another executor now.
+func (l *Ledger) needsStreamExecutor(stage *stage) bool {
 	// Wait until the previous leader's workers have reported. Their executors may already use up the concurrency
 	// limit.
-	if stage.withheldUpTo > 0 && stage.concurrencyLimit() > 0 {
+	if stage.heldBackAfterFailoverUpTo > 0 && stage.concurrencyLimit() > 0 {
 		return false
 	}
 	return len(stage.executors.leases) < l.executorsWanted(stage)
@@ -58,8 +58,8 @@ func (s *stage) newExecutorBatch() *batch {
 	return &batch{stage: s, kind: model.KindExecute, to: 1, ineligibilities: s.executors.ineligibilities}
 }
 
-// addExecutor records an executor that was just granted, or was adopted from an earlier leader.
-func (l *Ledger) addExecutor(lease *lease) {
+// addStreamExecutor records an executor that was just granted, or was adopted from an earlier leader.
+func (l *Ledger) addStreamExecutor(lease *lease) {
 	stage := lease.batch.stage
 	stage.job.lastBatchNumber++
 	lease.batch.number = stage.job.lastBatchNumber
@@ -69,8 +69,8 @@ func (l *Ledger) addExecutor(lease *lease) {
 	}
 }
 
-// removeExecutor records the end of an executor.
-func (l *Ledger) removeExecutor(lease *lease, cause leaseEndCause) {
+// removeStreamExecutor records the end of an executor.
+func (l *Ledger) removeStreamExecutor(lease *lease, cause leaseEndCause) {
 	stage := lease.batch.stage
 	stage.executors.leases = removeElement(stage.executors.leases, lease)
 	if len(stage.executors.leases) == 0 {
@@ -83,11 +83,11 @@ func (l *Ledger) removeExecutor(lease *lease, cause leaseEndCause) {
 	if cause == endCrashed {
 		l.pauseExecutorsOnWorker(lease, ineligibility{class: model.ClassExpired, expiresAt: l.now.Add(l.cfg.Fleet.LeaseDuration)})
 	}
-	l.needsFleetPass = true
+	l.needsOfferToAllWorkers = true
 }
 
-// endExecutors revokes all executors of a stage.
-func (l *Ledger) endExecutors(stage *stage, reason string) {
+// endStreamExecutors revokes all executors of a stage.
+func (l *Ledger) endStreamExecutors(stage *stage, reason string) {
 	for len(stage.executors.leases) > 0 {
 		l.endLease(stage.executors.leases[0], endSuperseded, reason)
 	}
@@ -137,19 +137,19 @@ func (l *Ledger) pauseExecutorsOnWorker(lease *lease, pause ineligibility) {
 	// Clone the list, because batches share it.
 	*list = slices.DeleteFunc(slices.Clone(*list), func(old ineligibility) bool { return old.expiresAt <= l.now })
 	list.put(pause)
-	l.setJobTimer(lease.batch.stage.job, pause.expiresAt, func(*job) { l.needsFleetPass = true })
+	l.setJobTimer(lease.batch.stage.job, pause.expiresAt, func(*job) { l.needsOfferToAllWorkers = true })
 }
 
-// inheritedExecutorBatch returns a batch for an executor that an earlier leader has granted. It returns nil if the
+// batchForAdoptedExecutor returns a batch for an executor that an earlier leader has granted. It returns nil if the
 // executor must end.
-func (l *Ledger) inheritedExecutorBatch(fence model.Fence, r model.Range) *batch {
+func (l *Ledger) batchForAdoptedExecutor(fence model.Fence, r model.Range) *batch {
 	job := l.liveJobs[r.Job]
-	inherited := fence.LogID == l.logID && fence.Term < l.term && l.state.HasRequiredFacts(fence)
-	if !inherited || job == nil || fence.RequiredFacts < job.RequiredFacts {
+	inherited := fence.LogID == l.logID && fence.Term < l.leaderTerm && l.state.HasFactsRequiredByLease(fence)
+	if !inherited || job == nil || fence.RequiredFacts < job.FactCountAtLastReset {
 		return nil
 	}
 
-	stage := job.oldestStage()
+	stage := job.oldestOpenStage()
 	if stage.role != roleStream || stage.index != r.Stage || len(stage.executors.leases) >= l.maxExecutors(stage) {
 		return nil
 	}
@@ -167,7 +167,7 @@ func (l *Ledger) jobsInFairShareOrder(worker *workers.Worker) iter.Seq[*job] {
 		yieldStreamsBefore := func(job *job) bool { // a nil job ranks last
 			for ; len(deferred) > 0; deferred = deferred[1:] {
 				sameShare := job != nil && job.fairShare == deferred[0].fairShare
-				if sameShare && (l.needsExecutor(job.oldestStage()) || compareWeightedRunningSlots(job, deferred[0]) < 0) {
+				if sameShare && (l.needsStreamExecutor(job.oldestOpenStage()) || compareWeightedRunningSlots(job, deferred[0]) < 0) {
 					break
 				}
 				if !yield(deferred[0]) {
@@ -181,7 +181,7 @@ func (l *Ledger) jobsInFairShareOrder(worker *workers.Worker) iter.Seq[*job] {
 			if !yieldStreamsBefore(job) {
 				return
 			}
-			if l.needsExecutor(job.oldestStage()) {
+			if l.needsStreamExecutor(job.oldestOpenStage()) {
 				i, _ := slices.BinarySearchFunc(deferred, job, compareWeightedRunningSlots)
 				deferred = slices.Insert(deferred, i, job)
 			} else if !yield(job) {

@@ -12,23 +12,23 @@ import (
 )
 
 // This file collects the measurements from which package bottleneck diagnoses why a job is slow. While a stage runs,
-// its meter records its finished batches and what it waits for. When the stage ends, saveStageFindings keeps the
+// its meter records its finished batches and what it waits for. When the stage ends, saveStageBottlenecks keeps the
 // diagnosis, and slowReasons combines that with the open stages. Nothing is logged, so measuring begins again after a
 // failover.
 
-// initBottleneckMeter begins to measure a stage.
-func (s *stage) initBottleneckMeter() {
-	s.bottleneckMeter = bottleneck.StageMetrics{Plan: s.job.Plan, Limits: s.limits}
-	if s.runsSteps() && !s.commitsOutput() {
-		s.bottleneckMeter.StageNumber = s.index
+// initBottleneckMetrics begins to measure a stage.
+func (s *stage) initBottleneckMetrics() {
+	s.bottleneckMetrics = bottleneck.StageMetrics{Plan: s.job.Plan, Limits: s.limits}
+	if s.runsPlanSteps() && !s.commitsOutput() {
+		s.bottleneckMetrics.StageNumber = s.index
 	}
 	if s.readsSource() {
-		s.bottleneckMeter.Layout = s.layout
+		s.bottleneckMetrics.Layout = s.layout
 	}
 }
 
-// bottleneckWait returns the reason why a job isn't running more batches. The argument is the job's slowest stage.
-func (l *Ledger) bottleneckWait(stage *stage) bottleneck.WaitReason {
+// jobWaitReason returns the reason why a job isn't running more batches. The argument is the job's slowest stage.
+func (l *Ledger) jobWaitReason(stage *stage) bottleneck.WaitReason {
 	switch job := stage.job; {
 	case job.queue != nil && job.leaseCount == 0:
 		// The batch has hit a full disk, and waits for a worker with free space.
@@ -46,9 +46,9 @@ func (l *Ledger) bottleneckWait(stage *stage) bottleneck.WaitReason {
 		return bottleneck.WaitForBackoff
 	case !stage.hasUnleasedWork():
 		return bottleneck.WaitForLastBatches
-	case l.lastStartablePosition(stage) < 0:
+	case l.lastAllowedBatchStart(stage) < 0:
 		return bottleneck.WaitForReader
-	case stage.isThrottled() && !stage.isAtConcurrencyLimit():
+	case stage.isThrottledByRateLimit() && !stage.isAtConcurrencyLimit():
 		return bottleneck.WaitForRateLimit
 	case stage.limits.GetConcurrency() > 0 && stage.isAtConcurrencyLimit() && l.hasSpareSlots(stage):
 		return bottleneck.WaitForConcurrencyLimit
@@ -62,40 +62,40 @@ func (l *Ledger) hasSpareSlots(stage *stage) bool {
 	return l.fleet.FreeSlots > 0 && (stage.sharesSlots() || stage.group.leaseCapacity > stage.job.leaseCount)
 }
 
-// recordBottleneckWait records the job's current reason for waiting. The waiting time is attributed only to the job's
+// recordJobWaitReason records the job's current reason for waiting. The waiting time is attributed only to the job's
 // slowest stage.
-func (l *Ledger) recordBottleneckWait(job *job) {
+func (l *Ledger) recordJobWaitReason(job *job) {
 	slowest := l.bottleneckStage(job)
 	running := 0
 	for _, stage := range job.openStages {
 		running += stage.leasedBatchCount()
 		if stage != slowest {
-			stage.bottleneckMeter.SetWaitState(l.now, bottleneck.NotWaiting, stage.leasedBatchCount())
+			stage.bottleneckMetrics.SetWaitState(l.now, bottleneck.NotWaiting, stage.leasedBatchCount())
 		}
 	}
-	slowest.bottleneckMeter.SetWaitState(l.now, l.bottleneckWait(slowest), running)
+	slowest.bottleneckMetrics.SetWaitState(l.now, l.jobWaitReason(slowest), running)
 }
 
 // bottleneckStage returns the job's oldest stage that is not held back by backpressure from its consumer.
 func (l *Ledger) bottleneckStage(job *job) *stage {
-	return job.findStage(func(stage *stage) bool { return stage.consumerStage() == nil || l.lastStartablePosition(stage) >= 0 })
+	return job.findStage(func(stage *stage) bool { return stage.consumerStage() == nil || l.lastAllowedBatchStart(stage) >= 0 })
 }
 
 // recordAvailableParallelism records how many batches of a stage could run at once.
 func (l *Ledger) recordAvailableParallelism(stage *stage) {
-	stage.bottleneckMeter.AvailableSlots = min(l.availableParallelism(stage), l.coreLeaseLimit(stage))
+	stage.bottleneckMetrics.AvailableSlots = min(l.availableParallelism(stage), l.leaseLimitWithoutUserCode(stage))
 }
 
 // recordShuffleFetch records between which hosts a successful attempt has waited for the outputs of other workers.
-func (l *Ledger) recordShuffleFetch(stage *stage, reader *workers.Worker, wait *workpb.LinkWait) {
+func (l *Ledger) recordShuffleFetch(stage *stage, reader *workers.Worker, wait *workpb.NetworkWait) {
 	hostOf := func(worker *workers.Worker) string { return cmp.Or(worker.Host, string(worker.ID)) }
 	if shuffleServer := l.fleet.Get(model.WorkerID(wait.GetShuffleServer())); shuffleServer != nil {
-		stage.bottleneckMeter.RecordShuffleFetch(hostOf(reader), hostOf(shuffleServer), wait)
+		stage.bottleneckMetrics.RecordShuffleFetch(hostOf(reader), hostOf(shuffleServer), wait)
 	}
 }
 
-// toBottleneckBatch returns a lease's measurements in the form that package bottleneck uses.
-func (ls *lease) toBottleneckBatch(to model.Position, records int64, workTime model.Duration) bottleneck.BatchSample {
+// toBottleneckSample returns a lease's measurements in the form that package bottleneck uses.
+func (ls *lease) toBottleneckSample(to model.Position, records int64, workTime model.Duration) bottleneck.BatchSample {
 	sample := bottleneck.BatchSample{
 		Number:   ls.batch.number,
 		Worker:   ls.worker.ID,
@@ -106,20 +106,20 @@ func (ls *lease) toBottleneckBatch(to model.Position, records int64, workTime mo
 		WorkTime: workTime,
 	}
 	sample.InputName = cmp.Or(ls.outcome.GetInputName(), ls.historyAttempt.InputName())
-	sample.LinkWait = linkWaitTime(ls.linkWait.total)
+	sample.NetworkWaitTime = networkWaitTime(ls.networkWait.total)
 
 	for _, call := range ls.outcome.GetNotableCalls() {
 		if call.Time.AsDuration() > workTime/2 {
-			sample.SlowRecord = cmp.Or(call.Name, call.File)
+			sample.SlowCallRecordName = cmp.Or(call.Name, call.File)
 		}
 	}
 	return sample
 }
 
-// withStageFindings analyses why an open stage is slow, and returns these findings combined with the earlier findings.
-func (l *Ledger) withStageFindings(earlier bottleneck.Findings, stage *stage, at model.Time) bottleneck.Findings {
+// withStageBottlenecks analyses why an open stage is slow, and returns these findings combined with the earlier findings.
+func (l *Ledger) withStageBottlenecks(earlier bottleneck.Findings, stage *stage, at model.Time) bottleneck.Findings {
 	job := stage.job
-	if stage.bottleneckMeter.IsTooBriefToDiagnose(at) {
+	if stage.bottleneckMetrics.IsTooBriefToDiagnose(at) {
 		return earlier
 	}
 
@@ -129,15 +129,15 @@ func (l *Ledger) withStageFindings(earlier bottleneck.Findings, stage *stage, at
 		if !lease.hasSlot {
 			continue
 		}
-		status.RunningBatchTime += max(lease.linkWait.reportedAt.Sub(lease.startedAt), 0)
-		status.RunningLinkWaits.Add(lease.linkWait.total)
-		if lease.linkWait.total != nil {
-			status.BatchesDelayedByLinks = append(status.BatchesDelayedByLinks, lease.toBottleneckBatch(lease.batch.to, 0, 0))
+		status.RunningBatchTime += max(lease.networkWait.reportedAt.Sub(lease.startedAt), 0)
+		status.RunningNetworkWaits.Add(lease.networkWait.total)
+		if lease.networkWait.total != nil {
+			status.BatchesDelayedByNetwork = append(status.BatchesDelayedByNetwork, lease.toBottleneckSample(lease.batch.to, 0, 0))
 		}
-		if workTime := at.Sub(lease.startedAt) - lease.estimatedLinkWait(at); workTime > status.OldestRunningBatch.WorkTime {
-			status.OldestRunningBatch = lease.toBottleneckBatch(lease.batch.to, lease.lastProgress.GetRecords(), workTime)
+		if workTime := at.Sub(lease.startedAt) - lease.estimatedNetworkWait(at); workTime > status.OldestRunningBatch.WorkTime {
+			status.OldestRunningBatch = lease.toBottleneckSample(lease.batch.to, lease.lastProgress.GetRecords(), workTime)
 			status.OldestRunningBatch.IsRunning = !job.Phase.HasEnded()
-			status.OldestRunningBatch.SlowRecord = lease.slowRecord
+			status.OldestRunningBatch.SlowCallRecordName = lease.slowRecord
 		}
 	}
 
@@ -145,12 +145,12 @@ func (l *Ledger) withStageFindings(earlier bottleneck.Findings, stage *stage, at
 	if !job.Phase.HasEnded() && stage.driverLease() != nil {
 		status.StreamStatus = stage.streamStatus
 	}
-	return earlier.WithStage(stage.bottleneckMeter, status)
+	return earlier.WithStageFindings(stage.bottleneckMetrics, status)
 }
 
-// saveStageFindings is called when a stage ends, and saves the reasons why the stage was slow.
-func (l *Ledger) saveStageFindings(stage *stage) {
-	if findings := l.withStageFindings(l.bottlenecksByJob[stage.job.ID], stage, l.now); len(findings) > 0 {
+// saveStageBottlenecks is called when a stage ends, and saves the reasons why the stage was slow.
+func (l *Ledger) saveStageBottlenecks(stage *stage) {
+	if findings := l.withStageBottlenecks(l.bottlenecksByJob[stage.job.ID], stage, l.now); len(findings) > 0 {
 		l.bottlenecksByJob[stage.job.ID] = findings
 	}
 }
@@ -161,12 +161,12 @@ func (l *Ledger) slowReasons(view *placement.JobView, at model.Time) []*pb.SlowR
 	elapsed := view.Stats.Elapsed - view.Stats.PausedTime
 	switch job := l.liveJobs[view.ID]; {
 	case job == nil: // an ended job has only its saved findings
-	case job.oldestStage().role == roleStream: // for a stream, only the current state matters, not its history
-		findings = l.withStageFindings(nil, job.oldestStage(), at)
+	case job.oldestOpenStage().role == roleStream: // for a stream, only the current state matters, not its history
+		findings = l.withStageBottlenecks(nil, job.oldestOpenStage(), at)
 		elapsed = 0
 	default:
 		for _, stage := range job.openStages {
-			findings = l.withStageFindings(findings, stage, at)
+			findings = l.withStageBottlenecks(findings, stage, at)
 		}
 	}
 	return findings.TopReasons(elapsed)

@@ -64,7 +64,7 @@ func (l *Ledger) updateDeadWorkerList(worker *workers.Worker) {
 		l.deadWorkers.remove(worker.ID)
 	case !worker.IsDead(l.now): // nothing to list
 	case !worker.HasLeft():
-		l.recordWorkerDeath(worker, worker.LivenessReason(l.now))
+		l.recordWorkerDeath(worker, worker.ReasonSuspectedOrDisconnected(l.now))
 	case slices.ContainsFunc(l.getOrCreateLoad(worker).leases, func(lease *lease) bool { return lease.isStartConfirmed }):
 		l.recordWorkerDeath(worker, "it was draining, and died before its batches had ended")
 	}
@@ -73,7 +73,7 @@ func (l *Ledger) updateDeadWorkerList(worker *workers.Worker) {
 // recordVanishedWorker lists a worker as dead because it has been disconnected for too long.
 func (l *Ledger) recordVanishedWorker(worker *workers.Worker) {
 	if worker.GossipState() != pb.GossipState_GOSSIP_STATE_LEFT {
-		l.recordWorkerDeath(worker, worker.LivenessReason(l.now)+"; it did not return within "+l.cfg.Fleet.ReconnectTimeout.String())
+		l.recordWorkerDeath(worker, worker.ReasonSuspectedOrDisconnected(l.now)+"; it did not return within "+l.cfg.Fleet.ReconnectTimeout.String())
 	}
 }
 

@@ -29,8 +29,8 @@ func (l *Ledger) WaitReasons(id model.JobID) (reasons []placement.Reason) {
 
 	// First list the batches that can't be leased yet.
 	counts := l.countBatchesByWait(stage)
-	if n := len(l.awaitedWorkers); n > 0 && stage.withheldUpTo > 0 {
-		reasons = append(reasons, placement.Reason{Kind: placement.AwaitsReconnects, Count: n, TimeLeft: l.graceEndsAt.Sub(l.now)})
+	if n := len(l.workersAwaitedAfterFailover); n > 0 && stage.heldBackAfterFailoverUpTo > 0 {
+		reasons = append(reasons, placement.Reason{Kind: placement.AwaitsReconnects, Count: n, TimeLeft: l.failoverGraceEndsAt.Sub(l.now)})
 	}
 	if counts.inBackoff > 0 {
 		reasons = append(reasons, placement.Reason{
@@ -48,9 +48,9 @@ func (l *Ledger) WaitReasons(id model.JobID) (reasons []placement.Reason) {
 	switch next := l.peekNextBatch(stage); {
 	case next != nil:
 		reasons = slices.Concat(reasons, l.explainWorkers(next), l.explainPools(next))
-	case stage.awaitsSpill:
+	case stage.awaitsInputSpill:
 		reasons = append(reasons, placement.Reason{Kind: placement.SpillingInput})
-	case stage.hasUnleasedWork() && stage.withheldUpTo == 0 && l.mayBeBlockedByReader(stage):
+	case stage.hasUnleasedWork() && stage.heldBackAfterFailoverUpTo == 0 && l.mayBeBlockedByResultReader(stage):
 		reasons = append(reasons, placement.Reason{Kind: placement.AwaitsResultReader})
 	case counts.leased > 0 && stage.role != roleStream: // a stream with a lease counts as running, not as waiting
 		inOtherStages := job.leaseCount - stage.leaseCount
@@ -83,7 +83,7 @@ func (l *Ledger) countBatchesByWait(stage *stage) batchWaitCounts {
 		switch batch := span.Value; {
 		case batch.phase == batchLeased:
 			counts.leased++
-		case batch.phase == batchSuspect:
+		case batch.phase == batchOutageSuspect:
 			counts.suspect++
 		case batch.isRerunForbidden() && stage.job.leaseCount > 0:
 			// Don't count this batch as waiting, because it will not be retried.
@@ -98,11 +98,11 @@ func (l *Ledger) countBatchesByWait(stage *stage) batchWaitCounts {
 	return counts
 }
 
-// mayBeBlockedByReader reports whether a slow reader of the result is the only possible reason why the stage's free
+// mayBeBlockedByResultReader reports whether a slow reader of the result is the only possible reason why the stage's free
 // positions are not leased.
-func (l *Ledger) mayBeBlockedByReader(stage *stage) bool {
+func (l *Ledger) mayBeBlockedByResultReader(stage *stage) bool {
 	if stage.inPipeline() {
-		return stage.consumerStage() == nil && l.lastStartablePosition(stage) < 0
+		return stage.consumerStage() == nil && l.lastAllowedBatchStart(stage) < 0
 	}
 	return stage.role != roleStream
 }
@@ -110,19 +110,19 @@ func (l *Ledger) mayBeBlockedByReader(stage *stage) bool {
 // stageToExplain returns the open stage that best explains why a job is waiting. Its first choice is a stage that waits
 // for a worker. Its second choice is a stage that waits for anything except its own running leases.
 func (l *Ledger) stageToExplain(job *job) *stage {
-	if job.oldestStage().inPipeline() {
-		isWithheld := func(stage *stage) bool { return stage.withheldUpTo > 0 }
+	if job.oldestOpenStage().inPipeline() {
+		isWithheld := func(stage *stage) bool { return stage.heldBackAfterFailoverUpTo > 0 }
 		return cmp.Or(job.firstSchedulableStage(), job.findStage(isWithheld), l.bottleneckStage(job))
 	}
 
 	waits := func(stage *stage) bool {
 		return stage.hasUnleasedWork() || len(stage.batches.List) > stage.leasedBatchCount()
 	}
-	return cmp.Or(job.firstSchedulableStage(), job.findStage(waits), job.oldestStage())
+	return cmp.Or(job.firstSchedulableStage(), job.findStage(waits), job.oldestOpenStage())
 }
 
 // leasedBatchCount returns the number of the stage's leases, not counting duplicates from speculative execution.
-func (s *stage) leasedBatchCount() int { return s.leaseCount - len(s.duplicateLeases) }
+func (s *stage) leasedBatchCount() int { return s.leaseCount - len(s.speculatedLeases) }
 
 // stageAwaitsInputs reports whether the given stage exists, reads the outputs of other stages, and has not begun.
 func (j *job) stageAwaitsInputs(index int) bool {
@@ -137,7 +137,7 @@ func (l *Ledger) explainWorkers(batch *batch) []placement.Reason {
 	var reasons []placement.Reason
 	attached := 0
 	for _, worker := range l.fleet.All() {
-		if !worker.IsAttached || batch.stage.group.hasWrongRole(worker) {
+		if !worker.IsAttached || batch.stage.group.mismatchesPlanningRole(worker) {
 			continue
 		}
 		attached++
@@ -179,10 +179,10 @@ func (l *Ledger) explainPlacement(batch *batch, worker *workers.Worker) placemen
 
 	// Nothing is preempted to plan a job that could not run afterwards, so say why it couldn't.
 	isPlanning := batch.stage.plan == nil
-	if unmet := batch.stage.job.firstStepGroup().checkRequirements(worker); isPlanning && unmet.Kind == placement.LacksMemory {
+	if unmet := batch.stage.job.firstStepWorkerGroup().checkRequirements(worker); isPlanning && unmet.Kind == placement.LacksMemory {
 		return unmet
 	}
-	if reason.Kind == placement.NoFreeSlot && l.isStarvedByDrivers(batch, worker) {
+	if reason.Kind == placement.NoFreeSlot && l.isStarvedByStreamDrivers(batch, worker) {
 		reason.Kind = placement.SlotsHeldByStreams
 	}
 	return reason

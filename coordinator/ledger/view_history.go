@@ -56,7 +56,7 @@ func (l *Ledger) JobDetail(id model.JobID, at model.Time) *pb.JobDetail {
 }
 
 func (ls *lease) toHistoryEntry() history.RunningAttempt {
-	hasItems := ls.kind == model.KindProcess && !ls.isDuplicate && ls.batch.stage.role != roleStream
+	hasItems := ls.kind == model.KindProcess && !ls.hasSpeculativeAttempts && ls.batch.stage.role != roleStream
 	return history.RunningAttempt{Attempt: &ls.historyAttempt, Worker: ls.worker.ID, Range: ls.batch.inputRange(), IsInItemTable: hasItems}
 }
 
@@ -104,9 +104,9 @@ func (l *Ledger) recordProgressInHistory(lease *lease, p *workpb.Progress) {
 
 // recordReadCountInHistory records the total number of records that a lease has read.
 func (l *Ledger) recordReadCountInHistory(lease *lease, records int64) {
-	if lease.ranBeforeAdoption {
-		lease.ranBeforeAdoption = false
-		lease.historyAttempt.SetUntimedRecords(records, l.now)
+	if lease.awaitsProgressSinceAdoption {
+		lease.awaitsProgressSinceAdoption = false
+		lease.historyAttempt.SetRecordsReadAtUnknownTime(records, l.now)
 	}
 	lease.batch.stage.job.history.RecordProgress(&lease.historyAttempt, records, l.now)
 }
@@ -132,7 +132,7 @@ func (l *Ledger) recordEndInHistory(lease *lease, cause leaseEndCause, reason st
 		reason = "the worker died or stopped responding"
 		jobHistory.RecordFailure(nil, reason, l.now)
 	// An executor's results have already gone to its driver, so show it as done however it ends.
-	case lease.isExecutor() && cause != endReported:
+	case lease.isStreamExecutor() && cause != endReported:
 		spanOutcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	case cause != endReported || outcome == nil:
 		spanOutcome = pb.SpanOutcome_SPAN_OUTCOME_DISCARDED
@@ -200,7 +200,7 @@ func (l *Ledger) recordDoneInHistory(stage *stage, worker model.WorkerID, outcom
 func (l *Ledger) sampleWantedSlots(job *job) {
 	if l.now.Sub(job.wantedSlotsSampledAt) >= wantedSlotsSampleInterval {
 		job.wantedSlotsSampledAt = l.now
-		job.history.RecordWantedSlots(l.jobSlotsWanted(job, l.now), l.now)
+		job.history.RecordSlotDemand(l.jobSlotsWanted(job, l.now), l.now)
 	}
 }
 

@@ -29,7 +29,7 @@ func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.Jo
 	if durableJob.Phase.HasEnded() {
 		view.ExpiresAt = l.jobExpiresAt(durableJob)
 	}
-	view.SlowReasons = l.slowReasons(&view, at)
+	view.SlownessReasons = l.slowReasons(&view, at)
 
 	job := l.liveJobs[durableJob.ID]
 	var layout *batching.Layout // of stage 1, the first after planning
@@ -44,7 +44,7 @@ func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.Jo
 	view.Stats.ActiveLeases = int64(job.leaseCount)
 	view.Stats.DiscardedAttempts = job.refusedOutcomes
 	view.Stats.SlotTime.Add(job.unloggedSlotTime)
-	view.LostAttempts = job.cutOffAttempts
+	view.LostAttempts = job.attemptsLostToWorkerExit
 	view.RunningPrograms = l.runningPrograms(job)
 
 	for _, stage := range job.openStages {
@@ -56,7 +56,7 @@ func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.Jo
 	}
 	view.Stats.TimeLeft = l.estimateJobRemainingTime(job, view.Stats.TimeLeft)
 
-	stage := job.oldestStage()
+	stage := job.oldestOpenStage()
 	view.Stats.StreamStatus = stage.streamStatus
 	if lease := stage.driverLease(); lease != nil {
 		// Prefer the stage's last status, because a new lease has none at first. After a failure, show only the new

@@ -26,20 +26,20 @@ func (l *Ledger) buildLeaseViews(leases []*lease, limit int, at model.Time) []pl
 		batch := lease.batch
 		expected := batch.estimatedDuration(lease.worker)
 		// Estimate how much longer the lease will wait for a network link.
-		linkWaitLeft := max(expected-batch.estimateExcludingLink(lease.worker)-linkWaitTime(lease.linkWait.total), 0)
+		linkWaitLeft := max(expected-batch.estimatedComputeTime(lease.worker)-networkWaitTime(lease.networkWait.total), 0)
 		views[i] = placement.LeaseView{
-			Fence:            lease.fence,
-			Worker:           lease.worker.ID,
-			Kind:             batch.kind,
-			Range:            batch.inputRange(),
-			Batch:            batch.number,
-			Attempt:          batch.leasesGranted,
-			SlowRecord:       lease.slowRecord,
-			Age:              max(at, l.now).Sub(lease.grantedAt),
-			ExpectedDuration: expected,
-			TimeLeft:         l.estimatedRemainingTime(lease) + linkWaitLeft,
-			IsQueued:         lease.isQueued(),
-			Progress:         lease.lastProgress,
+			Fence:              lease.fence,
+			Worker:             lease.worker.ID,
+			Kind:               batch.kind,
+			Range:              batch.inputRange(),
+			Batch:              batch.number,
+			Attempt:            batch.leasesGranted,
+			SlowCallRecordName: lease.slowRecord,
+			Age:                max(at, l.now).Sub(lease.grantedAt),
+			ExpectedDuration:   expected,
+			TimeLeft:           l.estimatedRemainingTime(lease) + linkWaitLeft,
+			IsQueued:           lease.isQueued(),
+			Progress:           lease.lastProgress,
 		}
 		if batch.kind == model.KindProcess && batch.stage.readsSource() {
 			views[i].FirstAndLastSplit = batch.stage.layout.FirstAndLastSplit(batch.from, batch.to)
@@ -57,7 +57,7 @@ func (l *Ledger) estimateJobRemainingTime(job *job, bySpeed model.Duration) mode
 
 	remaining := bySpeed
 	for _, lease := range l.jobLeases(job) {
-		if lease.isDuplicate || lease.batch.stage.role == roleStream {
+		if lease.hasSpeculativeAttempts || lease.batch.stage.role == roleStream {
 			continue
 		}
 		if fraction := lease.fractionDone(); fraction > 0 {

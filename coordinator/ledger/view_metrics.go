@@ -61,7 +61,7 @@ func (l *Ledger) Metrics(at model.Time) Metrics {
 	metrics.SlotTime.Idle = l.totalIdleSlotTime + max(at.Sub(l.now), 0)*time.Duration(l.fleet.FreeSlots)
 
 	for _, job := range l.state.Jobs {
-		metrics.JobsByState[job.PublicState()]++
+		metrics.JobsByState[job.ClientVisibleState()]++
 	}
 	for _, job := range l.liveJobs {
 		metrics.LeasedBatches += job.leaseCount
@@ -69,7 +69,7 @@ func (l *Ledger) Metrics(at model.Time) Metrics {
 			metrics.ReadyBatches += len(stage.readyBatches)
 		}
 		if job.queue != nil && !job.user.isAtQuota() {
-			metrics.LongestQueueWait = max(metrics.LongestQueueWait, at.Sub(job.waitingSince))
+			metrics.LongestQueueWait = max(metrics.LongestQueueWait, at.Sub(job.awaitingLeaseSince))
 		}
 	}
 	return metrics
@@ -111,10 +111,10 @@ func (l *Ledger) StreamMetrics(at model.Time) (list []StreamMetrics) {
 // streamLag returns a stream's lag, as reported by its driver. There is no reliable report while the stream has no
 // driver, or while its drivers keep failing. The lag is then assumed to grow with the clock.
 func (j *job) streamLag(at model.Time) model.Duration {
-	stage := j.oldestStage()
+	stage := j.oldestOpenStage()
 	lag := stage.streamStatus.GetLag().AsDuration()
 	if j.queue != nil && j.leaseCount == 0 {
-		lag += at.Sub(j.waitingSince)
+		lag += at.Sub(j.awaitingLeaseSince)
 	}
 	if batches := stage.batches.List; len(batches) > 0 && batches[0].Value.firstFailedAt > 0 {
 		lag = max(lag, at.Sub(batches[0].Value.firstFailedAt))

@@ -34,7 +34,7 @@ const (
 // addRunningBatchesToView adds the progress of a stage's running batches to the job's view. It also lists the batches
 // that are slow.
 func (l *Ledger) addRunningBatchesToView(view *placement.JobView, stage *stage, at model.Time) {
-	if !stage.runsSteps() || stage.role == roleStream {
+	if !stage.runsPlanSteps() || stage.role == roleStream {
 		return
 	}
 
@@ -43,8 +43,8 @@ func (l *Ledger) addRunningBatchesToView(view *placement.JobView, stage *stage, 
 	var slow []*lease
 	for _, span := range stage.batches.List {
 		batch := span.Value
-		if view.Stats.RetryingError == "" && batch.attemptsUsed > 0 && !batch.isAtMostOnce() {
-			view.Stats.RetryingError = batch.lastErr.reason
+		if view.Stats.RetriedBatchError == "" && batch.attemptsUsed > 0 && !batch.isAtMostOnce() {
+			view.Stats.RetriedBatchError = batch.lastErr.reason
 		}
 		if batch.phase != batchLeased || batch.kind != model.KindProcess {
 			continue
@@ -56,7 +56,7 @@ func (l *Ledger) addRunningBatchesToView(view *placement.JobView, stage *stage, 
 		}
 	}
 	view.SlowLeases = l.buildLeaseViews(slow, maxListedSlowBatches, at)
-	view.Stats.AddRunningProgress(view.Job, stage.index, positions)
+	view.Stats.AddRunningBatchProgress(view.Job, stage.index, positions)
 
 	switch items := &view.Stats.Items; {
 	case stage.durable.InputStillGrowing:
@@ -64,7 +64,7 @@ func (l *Ledger) addRunningBatchesToView(view *placement.JobView, stage *stage, 
 	case stage.plan.Calls != nil && !stage.readsSource():
 		// Count this stage's own records, which differ from the job's input records.
 		*items = placement.ItemProgress{Unit: protocol.UnitRecord, Done: stage.durable.Counters.GetRecordsIn() + records}
-		if stage.durable.PositionCount > 1 && !stage.isPartitioned() {
+		if stage.durable.PositionCount > 1 && !stage.readsShufflePartitions() {
 			items.Total = int64(stage.durable.PositionCount)
 		}
 	case !stage.readsSource():
@@ -136,7 +136,7 @@ func (ls *lease) isSlow(at model.Time) bool {
 	if durable := stage.durable; durable.BatchCount > 0 {
 		limit = max(minSlowBatchDuration, slowBatchFactor*durable.TotalBatchTime/model.Duration(durable.BatchCount))
 	}
-	return ls.isStartConfirmed && at.Sub(ls.startedAt)-ls.estimatedLinkWait(at) > limit && stage.runsUserCode()
+	return ls.isStartConfirmed && at.Sub(ls.startedAt)-ls.estimatedNetworkWait(at) > limit && stage.runsUserCode()
 }
 
 // updateProgressDisplay notifies the watchers of a lease's job if a progress report changes the job's view.

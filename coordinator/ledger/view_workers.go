@@ -44,9 +44,9 @@ func (l *Ledger) WorkerView(id model.WorkerID, at model.Time) (placement.WorkerV
 
 func (l *Ledger) buildWorkerView(worker *workers.Worker, at model.Time) placement.WorkerView {
 	view := placement.NewWorkerView(worker, max(at, l.now))
-	view.ExcludedJobCount = len(l.JobsExcludingHost(worker.Host))
-	if view.ExcludedJobCount > 0 && view.StateReason == "" {
-		jobs := placement.FormatCount(view.ExcludedJobCount, "job", "jobs")
+	view.JobsExcludingHostCount = len(l.JobsExcludingHost(worker.Host))
+	if view.JobsExcludingHostCount > 0 && view.StateReason == "" {
+		jobs := placement.FormatCount(view.JobsExcludingHostCount, "job", "jobs")
 		view.StateReason = "its host is excluded from " + jobs + ", after repeated failures that no other host has reproduced"
 	}
 	return view

@@ -10,7 +10,7 @@ import (
 // Individual leases are not logged, so after a failover the new leader doesn't know which batches are running. It
 // learns that from the workers, and adopts their leases rather than repeat the work.
 //
-//  1. withholdInheritedRanges blocks the positions that the previous leader may have leased.
+//  1. holdBackRangesAfterFailover blocks the positions that the previous leader may have leased.
 //  2. Each worker reports its leases when it attaches, and tryAdoptLease takes over those that are still needed.
 //  3. Once all workers have attached, or the grace period is over, endFailoverGrace releases the blocked positions.
 //
@@ -44,8 +44,8 @@ func (l *Ledger) tryAdoptLease(worker *workers.Worker, held *workpb.HeldLease) b
 	lease.gpus = needs.Devices(held.GpuMask) & allGPUs(worker)
 	lease.isStartConfirmed = held.HasStarted
 	lease.lastProgressAt = l.now
-	lease.wasReadopted = fence.Term == l.term
-	lease.ranBeforeAdoption = held.HasStarted
+	lease.wasAdoptedAfterEnding = fence.Term == l.leaderTerm
+	lease.awaitsProgressSinceAdoption = held.HasStarted
 
 	// A failover loses Lease.RetriesOnOtherHost, so assume that it was set.
 	batch.retriesOnOtherHost = worker.Host != "" && batch.mayGetExtraAttempt()
@@ -61,16 +61,16 @@ func (l *Ledger) tryAdoptLease(worker *workers.Worker, held *workpb.HeldLease) b
 // restores what the lease reveals about that batch. It returns nil if the lease must end.
 func (l *Ledger) prepareBatchForAdoption(worker *workers.Worker, held *workpb.HeldLease) *batch {
 	fence := model.FenceFromProto(held.Fence)
-	heldRange := model.RangeFromProto(model.RetainedRange(held.Range, held.ReturnedFrom))
+	heldRange := model.RangeFromProto(model.RangeKeptByWorker(held.Range, held.ReturnedFrom))
 	if held.Kind == model.KindExecute {
-		return l.inheritedExecutorBatch(fence, heldRange)
+		return l.batchForAdoptedExecutor(fence, heldRange)
 	}
 	if l.staleAttemptReason(fence, held.Kind, heldRange) != "" || l.state.IsFailureLogged(fence, heldRange) {
 		return nil
 	}
 
 	stage := l.stageForRange(heldRange)
-	l.shrinkBatchToHeldLease(stage, held)
+	l.shrinkBatchToReportedLease(stage, held)
 	var batch *batch
 	switch known := stage.batches.FindExact(heldRange.From, heldRange.To); {
 	// Don't adopt this merge, because another merge may have deleted some of its inputs.
@@ -88,30 +88,30 @@ func (l *Ledger) prepareBatchForAdoption(worker *workers.Worker, held *workpb.He
 		batch.attemptsBeforeBisect = max(batch.attemptsUsed, batch.attemptsBeforeBisect)
 		batch.kind = held.Kind
 		// The search for a bad record starts with a fresh count of attempts, as in retryBatchAsKind.
-		if model.IsBadRecordSearch(held.Kind) {
+		if model.IsBisectOrDeadLetterLease(held.Kind) {
 			batch.attemptsUsed = 0
 		}
 	}
 
 	// If the lease has more slots than usual, assume that the batch needs all of a worker's memory. The log
 	// doesn't record that need.
-	if int(held.Slots) > stage.group.slotsPerLease(worker) && !l.canUseMultipleSlots(batch) && !batch.needsIsolation {
+	if int(held.Slots) > stage.group.slotsPerLease(worker) && !l.canUseMultipleSlots(batch) && !batch.needsCrashIsolation {
 		batch.slotPolicy = slotPolicyAllSlots
 	}
 	return batch
 }
 
-// withholdInheritedRanges blocks those positions of an inherited job that the previous leader may have leased. They
+// holdBackRangesAfterFailover blocks those positions of an inherited job that the previous leader may have leased. They
 // stay blocked until that leader's workers have reported their leases. Some jobs need no such wait: a new or still
 // uploading job has no old leases, and a retry makes a job's old leases void.
-func (l *Ledger) withholdInheritedRanges(job *job) {
-	if len(l.awaitedWorkers) == 0 || job.AwaitsUploads {
+func (l *Ledger) holdBackRangesAfterFailover(job *job) {
+	if len(l.workersAwaitedAfterFailover) == 0 || job.AwaitsUploads {
 		return
 	}
 	for _, stage := range job.openStages {
-		stage.withheldUpTo = stage.durable.LeaseHighWater
+		stage.heldBackAfterFailoverUpTo = stage.durable.LeaseHighWater
 		if stage.readsSource() {
-			stage.withheldUpTo = stage.layout.NextAllowedStart(stage.withheldUpTo)
+			stage.heldBackAfterFailoverUpTo = stage.layout.NextAllowedBatchStart(stage.heldBackAfterFailoverUpTo)
 		}
 	}
 	l.requeueJob(job)
@@ -120,11 +120,11 @@ func (l *Ledger) withholdInheritedRanges(job *job) {
 // stopAwaitingWorker stops waiting for one of the previous leader's workers, because the worker has attached or never
 // will.
 func (l *Ledger) stopAwaitingWorker(id model.WorkerID) {
-	if !l.awaitedWorkers[id] {
+	if !l.workersAwaitedAfterFailover[id] {
 		return
 	}
-	delete(l.awaitedWorkers, id)
-	if len(l.awaitedWorkers) == 0 {
+	delete(l.workersAwaitedAfterFailover, id)
+	if len(l.workersAwaitedAfterFailover) == 0 {
 		l.endFailoverGrace()
 	}
 }
@@ -132,15 +132,15 @@ func (l *Ledger) stopAwaitingWorker(id model.WorkerID) {
 // endFailoverGrace ends the grace period after a failover, and unblocks the ranges that the previous leader may have
 // leased. By now, all of that leader's workers have reported their leases, or have had enough time to do so.
 func (l *Ledger) endFailoverGrace() {
-	clear(l.awaitedWorkers)
-	l.interruptUnreportedStarts()
+	clear(l.workersAwaitedAfterFailover)
+	l.failAttemptsLostInFailover()
 	for _, durableJob := range l.state.Jobs {
 		if job := l.liveJobs[durableJob.ID]; job != nil {
 			for _, stage := range job.openStages {
-				stage.withheldUpTo = 0
+				stage.heldBackAfterFailoverUpTo = 0
 			}
 			l.requeueJob(job)
 		}
 	}
-	l.needsFleetPass = true
+	l.needsOfferToAllWorkers = true
 }

@@ -22,9 +22,9 @@ func (b *batch) slotsNeeded(worker *workers.Worker) int {
 	return b.stage.group.slotsPerLease(worker)
 }
 
-// hasCapacityAlongside reports whether a worker would have the slots and GPUs for a batch if only some of its leases
+// batchFitsBesideLeases reports whether a worker would have the slots and GPUs for a batch if only some of its leases
 // stayed.
-func (l *Ledger) hasCapacityAlongside(batch *batch, worker *workers.Worker, stays func(*lease) bool) bool {
+func (l *Ledger) batchFitsBesideLeases(batch *batch, worker *workers.Worker, stays func(*lease) bool) bool {
 	var remaining workerLoad
 	freeSlots := worker.Slots
 	onlyDrivers := true
@@ -32,7 +32,7 @@ func (l *Ledger) hasCapacityAlongside(batch *batch, worker *workers.Worker, stay
 		if stays(lease) {
 			remaining.leases = append(remaining.leases, lease)
 			freeSlots -= lease.slots
-			onlyDrivers = onlyDrivers && lease.isDriver()
+			onlyDrivers = onlyDrivers && lease.isStreamDriver()
 		}
 	}
 
@@ -45,10 +45,10 @@ func (l *Ledger) hasCapacityAlongside(batch *batch, worker *workers.Worker, stay
 	}
 
 	switch {
-	case batch.needsIsolation:
+	case batch.needsCrashIsolation:
 		return len(remaining.leases) == 0
 	case onlyDrivers: // as in checkFreeSlotsAndGPUs, the batch takes the slots that the streams leave
-		return freeSlots >= max(batch.stage.group.slotsForMemory(worker), 1)
+		return freeSlots >= max(batch.stage.group.slotsForDeclaredMemory(worker), 1)
 	}
 	return !batch.needsWholeWorker() && freeSlots >= batch.slotsNeeded(worker)
 }
@@ -63,7 +63,7 @@ func (l *Ledger) checkFreeSlotsAndGPUs(stage *stage, worker *workers.Worker) pla
 	// slots.
 	case stage.needs.CPUs > 1 && worker.FreeSlots() < stage.needs.Slots(worker.Slots) && l.hasNonDriverLeases(worker):
 		return placement.Reason{Kind: placement.TooFewFreeSlots}
-	case stage.group.slotsForMemory(worker) > max(worker.FreeSlots(), 1):
+	case stage.group.slotsForDeclaredMemory(worker) > max(worker.FreeSlots(), 1):
 		return placement.Reason{Kind: placement.TooFewFreeSlots}
 	}
 	return placement.Reason{}
@@ -74,7 +74,7 @@ func (s *stage) slotsForNextLease(worker *workers.Worker) int {
 	if u := s.job.user; u.slotQuota > 0 {
 		free = min(free, u.slotQuota-u.leasedSlots)
 	}
-	return max(s.needs.Slots(free), s.group.slotsForMemory(worker))
+	return max(s.needs.Slots(free), s.group.slotsForDeclaredMemory(worker))
 }
 
 // chooseGPUs returns the GPUs for a stage's next lease on a worker. The result is empty if the GPUs are taken or the

@@ -36,12 +36,12 @@ type workerGroup struct {
 	stageRefCount       int               // how many stages use the group
 	hadMember           bool
 	// hadCPUMember is true once a worker without GPUs has joined.
-	hadCPUMember         bool
-	leaseCapacity        int    // how many leases the ready members can run at once
-	capacityFleetVersion uint64 // the fleet's ReadySetVersion when leaseCapacity was computed
+	hadCPUMember              bool
+	leaseCapacity             int    // how many leases the ready members can run at once
+	capacityComputedAtVersion uint64 // the fleet's ReadySetVersion when leaseCapacity was computed
 
-	partnersByWorker     map[model.WorkerID]*workers.Worker // see assignPartners
-	partnersFleetVersion uint64                             // the fleet's ReadySetVersion when they were paired
+	shufflePartnersByWorker   map[model.WorkerID]*workers.Worker // see assignPartners
+	partnersComputedAtVersion uint64                             // the fleet's ReadySetVersion when they were paired
 }
 
 // Names of processors that run programs.
@@ -50,15 +50,15 @@ const (
 	anyCommandProcessor    = commandProcessorPrefix + "*"
 )
 
-// hasWrongRole reports whether a worker has the wrong role for the group. When remote hosts help an in-process worker,
+// mismatchesPlanningRole reports whether a worker has the wrong role for the group. When remote hosts help an in-process worker,
 // each group is either only for that worker (the planning worker) or only for the hosts.
-func (g *workerGroup) hasWrongRole(worker *workers.Worker) bool {
+func (g *workerGroup) mismatchesPlanningRole(worker *workers.Worker) bool {
 	return g.planningWorkerName != "" && g.isForPlanningWorker != (string(worker.ID) == g.planningWorkerName)
 }
 
 // checkRequirements returns the first of the group's requirements that the worker doesn't meet, or placement.OK.
 func (g *workerGroup) checkRequirements(worker *workers.Worker) placement.Reason {
-	if g.hasWrongRole(worker) {
+	if g.mismatchesPlanningRole(worker) {
 		return placement.Reason{Kind: placement.WorkerReserved}
 	}
 	for _, key := range g.labelKeys {
@@ -69,7 +69,7 @@ func (g *workerGroup) checkRequirements(worker *workers.Worker) placement.Reason
 	if n := g.needs.GPUs.Devices(); worker.GPUs < n {
 		return placement.Reason{Kind: placement.LacksGPUs, Detail: placement.FormatCount(n, "GPU", "GPUs")}
 	}
-	if g.slotsForMemory(worker) > worker.Slots {
+	if g.slotsForDeclaredMemory(worker) > worker.Slots {
 		return placement.Reason{Kind: placement.LacksMemory, Detail: needs.FormatMemory(g.needs.MemoryBytes)}
 	}
 	for _, processor := range g.processors {
@@ -88,8 +88,8 @@ func hasProcessor(worker *workers.Worker, name string) bool {
 	return strings.HasPrefix(name, commandProcessorPrefix) && slices.Contains(worker.Processors, anyCommandProcessor)
 }
 
-// acquireGroup returns the group for a stage, and creates it if necessary. The caller must call releaseGroup later.
-func (l *Ledger) acquireGroup(stage *stage) *workerGroup {
+// acquireWorkerGroup returns the group for a stage, and creates it if necessary. The caller must call releaseWorkerGroup later.
+func (l *Ledger) acquireWorkerGroup(stage *stage) *workerGroup {
 	labels := needs.Union(stage.needs.Labels, stage.job.Settings.RequiredLabels)
 	processors := stage.job.Settings.PlanningProcessors
 	if stage.plan != nil {
@@ -103,7 +103,7 @@ func (l *Ledger) acquireGroup(stage *stage) *workerGroup {
 
 	key := fmt.Sprintf("%q%q%d %d %t %d %d",
 		labels, processors, stage.needs.CPUs, stage.needs.GPUs, isForPlanningWorker, stage.needs.MemoryBytes, maxMemoryBytes)
-	g := l.groupsByKey[key]
+	g := l.workerGroupsByKey[key]
 	if g == nil {
 		g = &workerGroup{
 			key:                 key,
@@ -115,7 +115,7 @@ func (l *Ledger) acquireGroup(stage *stage) *workerGroup {
 			maxMemoryBytes:      maxMemoryBytes,
 			isForPlanningWorker: isForPlanningWorker,
 		}
-		l.groupsByKey[key] = g
+		l.workerGroupsByKey[key] = g
 		for worker, load := range l.loadsByWorker {
 			g.admitIfEligible(worker, load)
 		}
@@ -129,16 +129,16 @@ func (s *stage) plansOrCommits() bool {
 	return s.plan == nil || s.plan.GetReplans() || s.plan.GetCommits()
 }
 
-// releaseGroup deletes a group when its last stage has ended.
-func (l *Ledger) releaseGroup(g *workerGroup) {
+// releaseWorkerGroup deletes a group when its last stage has ended.
+func (l *Ledger) releaseWorkerGroup(g *workerGroup) {
 	g.stageRefCount--
 	if g.stageRefCount > 0 {
 		return
 	}
-	delete(l.groupsByKey, g.key)
+	delete(l.workerGroupsByKey, g.key)
 	for _, worker := range g.members {
 		load := l.loadsByWorker[worker]
-		load.groups = removeElement(load.groups, g)
+		load.workerGroups = removeElement(load.workerGroups, g)
 	}
 }
 
@@ -149,14 +149,14 @@ func (g *workerGroup) admitIfEligible(worker *workers.Worker, load *workerLoad) 
 		g.members = append(g.members, worker)
 		g.hadMember = true
 		g.hadCPUMember = g.hadCPUMember || worker.GPUs == 0
-		load.groups = append(load.groups, g)
+		load.workerGroups = append(load.workerGroups, g)
 	}
 }
 
 // joinGroups recomputes the groups of a worker that has just attached, because its labels may have changed.
 func (l *Ledger) joinGroups(worker *workers.Worker) {
 	l.leaveGroups(worker)
-	for _, g := range l.groupsByKey {
+	for _, g := range l.workerGroupsByKey {
 		g.admitIfEligible(worker, l.loadsByWorker[worker])
 	}
 }
@@ -164,10 +164,10 @@ func (l *Ledger) joinGroups(worker *workers.Worker) {
 // leaveGroups removes a worker from its groups, and forgets its idle processes and its reservations for drivers.
 func (l *Ledger) leaveGroups(worker *workers.Worker) {
 	load := l.getOrCreateLoad(worker)
-	for _, g := range load.groups {
+	for _, g := range load.workerGroups {
 		g.members = removeElement(g.members, worker)
 	}
-	load.groups = nil
+	load.workerGroups = nil
 	load.idleProcesses = nil
 	load.driverReservations = nil
 }
@@ -180,9 +180,9 @@ func (l *Ledger) availableParallelism(stage *stage) int {
 	}
 
 	g := stage.group
-	if g.capacityFleetVersion != l.fleet.ReadySetVersion {
+	if g.capacityComputedAtVersion != l.fleet.ReadyWorkersVersion {
 		g.leaseCapacity = 0
-		g.capacityFleetVersion = l.fleet.ReadySetVersion
+		g.capacityComputedAtVersion = l.fleet.ReadyWorkersVersion
 		for _, worker := range g.members {
 			if worker.IsReady() {
 				g.leaseCapacity += g.maxConcurrentLeases(worker)
@@ -201,15 +201,15 @@ func (l *Ledger) availableParallelism(stage *stage) int {
 	if limit := stage.concurrencyLimit(); limit > 0 {
 		slots = min(slots, limit)
 	}
-	return max(min(slots, l.coreLeaseLimit(stage)), 1)
+	return max(min(slots, l.leaseLimitWithoutUserCode(stage)), 1)
 }
 
-// coreLeaseLimit returns the limit that Config.MaxBuiltinStageLeases sets on a stage's leases.
-func (l *Ledger) coreLeaseLimit(stage *stage) int {
-	if l.cfg.MaxBuiltinStageLeases == 0 || stage.runsUserCode() {
+// leaseLimitWithoutUserCode returns the limit that Config.MaxLeasesWithoutUserCode sets on a stage's leases.
+func (l *Ledger) leaseLimitWithoutUserCode(stage *stage) int {
+	if l.cfg.MaxLeasesWithoutUserCode == 0 || stage.runsUserCode() {
 		return math.MaxInt
 	}
-	return l.cfg.MaxBuiltinStageLeases
+	return l.cfg.MaxLeasesWithoutUserCode
 }
 
 // removeElement removes x from the list, in place.

@@ -10,7 +10,7 @@ import (
 
 // handleHeartbeat records the state of a worker and of its leases, and then enforces the leases' time limits.
 func (l *Ledger) handleHeartbeat(e HeartbeatReceived) {
-	worker := l.fleet.GetInSession(e.Worker, e.Session)
+	worker := l.fleet.GetIfSessionIsCurrent(e.Worker, e.Session)
 	if worker == nil {
 		return
 	}
@@ -40,23 +40,23 @@ func (l *Ledger) handleHeartbeat(e HeartbeatReceived) {
 	l.recallStalledLeases(worker)
 	l.preemptLongIsolatedLease(worker)
 	l.evictStreamsForIsolation(worker)
-	l.wakeWorker(worker)
+	l.markWorkerForLeaseOffer(worker)
 }
 
 // applyProgressReport passes a lease's progress to each part of the ledger that depends on it.
 func (l *Ledger) applyProgressReport(lease *lease, progress *workpb.Progress) {
 	l.updateRunningPrograms(lease, progress.Programs)
 	// Ignore an executor's progress, because the driver reports the progress of the whole stream.
-	if lease.isExecutor() {
+	if lease.isStreamExecutor() {
 		lease.isStartConfirmed = true
 		return
 	}
 
 	stage := lease.batch.stage
 	l.reclaimReturnedRecords(lease, progress.ReturnedFrom)
-	l.recordLinkWait(lease, progress.LinkWait, lease.runningTime(l.now))
+	l.recordNetworkWait(lease, progress.NetworkWait, lease.runningTime(l.now))
 	l.recordStreamStatus(stage, progress.Stream)
-	l.recordBottleneckWait(stage.job)
+	l.recordJobWaitReason(stage.job)
 	l.recordAvailableParallelism(stage) // workers may come and go during a long batch
 
 	l.updateProgressDisplay(lease, progress) // compares with the previous report, which the next call replaces
@@ -77,7 +77,7 @@ func (l *Ledger) recordLeaseProgress(lease *lease, p *workpb.Progress) {
 		lease.isStartConfirmed = true
 		lease.lastProgress = p
 		lease.lastProgressAt = l.now
-		lease.ageAtLastProgress = lease.ageExcludingLinkWait(l.now)
+		lease.ageAtLastProgress = lease.ageExcludingNetworkWait(l.now)
 		l.seedSpeedFromProgress(lease)
 	}
 }
@@ -89,7 +89,7 @@ func isSameProgress(a, b *workpb.Progress) bool {
 // handleCreditGranted lets a worker receive more leases. A refund is not a message from the worker, so it is no sign of
 // life.
 func (l *Ledger) handleCreditGranted(e CreditGranted) {
-	worker := l.fleet.GetInSession(e.Worker, e.Session)
+	worker := l.fleet.GetIfSessionIsCurrent(e.Worker, e.Session)
 	if worker == nil {
 		return
 	}
@@ -98,6 +98,6 @@ func (l *Ledger) handleCreditGranted(e CreditGranted) {
 	} else {
 		l.fleet.RecordMessage(worker, l.now)
 	}
-	l.fleet.AddCredit(worker, e.Leases, e.MaxPrefetchDuration)
-	l.wakeWorker(worker)
+	l.fleet.AddLeaseCredit(worker, e.Leases, e.MaxPrefetchDuration)
+	l.markWorkerForLeaseOffer(worker)
 }

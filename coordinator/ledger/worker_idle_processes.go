@@ -30,7 +30,7 @@ type idleProcess struct {
 
 // recordIdleProcess records that the process of a successful lease is now idle on its worker. The lease may be nil.
 func (l *Ledger) recordIdleProcess(lease *lease, loading time.Duration) {
-	if lease == nil || lease.batch.stage.needs.Warm == 0 || lease.isSlotSharer() {
+	if lease == nil || lease.batch.stage.needs.Warm == 0 || lease.sharesSlot() {
 		return
 	}
 
@@ -51,7 +51,7 @@ func (l *Ledger) recordIdleProcess(lease *lease, loading time.Duration) {
 // reuseIdleProcess assigns an idle process to a new lease, if the lease's worker has such a process for the same stage.
 // Otherwise the lease's new process may evict those whose time slices have ended.
 func (l *Ledger) reuseIdleProcess(lease *lease) {
-	if lease.isSlotSharer() {
+	if lease.sharesSlot() {
 		return
 	}
 
@@ -86,11 +86,11 @@ func (s *stage) mayEvictIdleProcesses() bool {
 	return s.needs.Warm > 0 || s.needs.GPUs > 0 || s.needs.MemoryBytes > 0
 }
 
-// offerToWarmStageFirst is like offerToStage, but first serves a stage whose idle process on the worker is still within
+// offerToWarmStageFirst is like offerWorkerToStage, but first serves a stage whose idle process on the worker is still within
 // its time slice.
-func (l *Ledger) offerToWarmStageFirst(stage *stage, worker *workers.Worker) (*batch, offerResult) {
+func (l *Ledger) offerToWarmStageFirst(stage *stage, worker *workers.Worker) (*batch, workerOfferResult) {
 	if !stage.mayEvictIdleProcesses() || stage.role == roleStream {
-		return l.offerToStage(stage, worker)
+		return l.offerWorkerToStage(stage, worker)
 	}
 
 	load := l.loadsByWorker[worker]
@@ -104,10 +104,10 @@ func (l *Ledger) offerToWarmStageFirst(stage *stage, worker *workers.Worker) (*b
 		isSiblingStage := p.stage.job == stage.job && p.stage != stage // stages of the same job don't displace each other
 		isProtected := l.now < p.timeSliceEndsAt && p.stage.job.Settings.Priority >= stage.job.Settings.Priority
 		if isProtected && !isSiblingStage {
-			if next, _ := l.offerToStage(p.stage, worker); next != nil {
+			if next, _ := l.offerWorkerToStage(p.stage, worker); next != nil {
 				return next, offerAccepted
 			}
 		}
 	}
-	return l.offerToStage(stage, worker)
+	return l.offerWorkerToStage(stage, worker)
 }

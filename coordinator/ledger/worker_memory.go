@@ -12,9 +12,9 @@ import (
 // several slots, as it does for --cpus. However, a process with too few cores is only slower, whereas one with too
 // little memory is killed. The slots for memory are therefore never capped: the batch waits until it can have them all.
 
-// slotsForMemory returns how many of a worker's slots hold the memory that the group's stages declare, or 0 if they
+// slotsForDeclaredMemory returns how many of a worker's slots hold the memory that the group's stages declare, or 0 if they
 // declare none. If the worker is too small, the result exceeds its slots.
-func (g *workerGroup) slotsForMemory(worker *workers.Worker) int {
+func (g *workerGroup) slotsForDeclaredMemory(worker *workers.Worker) int {
 	// One worker of an unknown size is assumed to have room for all leases.
 	if worker.Slots == unknownWorkerCapacity {
 		return 0
@@ -24,7 +24,7 @@ func (g *workerGroup) slotsForMemory(worker *workers.Worker) int {
 
 // slotsPerLease returns how many of a worker's slots a lease needs for its cores and its memory.
 func (g *workerGroup) slotsPerLease(worker *workers.Worker) int {
-	return max(g.needs.Slots(worker.Slots), g.slotsForMemory(worker))
+	return max(g.needs.Slots(worker.Slots), g.slotsForDeclaredMemory(worker))
 }
 
 // estimateSlotsPerLease is like slotsPerLease, for a lease whose worker is not chosen yet. It assumes the member on
@@ -34,17 +34,17 @@ func (g *workerGroup) estimateSlotsPerLease() int {
 	if g.needs.MemoryBytes == 0 || len(g.members) == 0 {
 		return slots
 	}
-	best := slices.MinFunc(g.members, func(a, b *workers.Worker) int { return g.slotsForMemory(a) - g.slotsForMemory(b) })
-	return max(slots, g.slotsForMemory(best))
+	best := slices.MinFunc(g.members, func(a, b *workers.Worker) int { return g.slotsForDeclaredMemory(a) - g.slotsForDeclaredMemory(b) })
+	return max(slots, g.slotsForDeclaredMemory(best))
 }
 
-// checkMemorySlots returns why the user's quota or the worker's streams deny a batch the slots for its memory, or
+// checkSlotsForDeclaredMemory returns why the user's quota or the worker's streams deny a batch the slots for its memory, or
 // placement.OK. Reserving the worker would not help in either case.
-func (l *Ledger) checkMemorySlots(batch *batch, worker *workers.Worker) placement.Reason {
+func (l *Ledger) checkSlotsForDeclaredMemory(batch *batch, worker *workers.Worker) placement.Reason {
 	stage := batch.stage
-	slots := stage.group.slotsForMemory(worker)
+	slots := stage.group.slotsForDeclaredMemory(worker)
 	// A batch that runs in isolation evicts the streams, and takes all slots regardless of the quota.
-	if slots <= 1 || batch.needsIsolation {
+	if slots <= 1 || batch.needsCrashIsolation {
 		return placement.Reason{}
 	}
 
@@ -63,9 +63,9 @@ func (l *Ledger) checkMemorySlots(batch *batch, worker *workers.Worker) placemen
 // nonDriverSlots returns the slots of a worker that no stream's driver occupies. Only these slots ever become free.
 func (l *Ledger) nonDriverSlots(worker *workers.Worker) int {
 	slots := worker.Slots
-	if load := l.loadsByWorker[worker]; load != nil && load.driverCount > 0 {
+	if load := l.loadsByWorker[worker]; load != nil && load.streamDriverCount > 0 {
 		for _, lease := range load.leases {
-			if lease.isDriver() {
+			if lease.isStreamDriver() {
 				slots -= lease.slots
 			}
 		}

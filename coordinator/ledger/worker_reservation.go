@@ -24,15 +24,15 @@ type workerReservation struct {
 	batch      *batch // may be a placeholder for its stage's next batch
 	worker     *workers.Worker
 	reservedAt model.Time
-	// moveBackoff is how long the reservation stays before it may move to another worker. A move gives up the slots
+	// changeWorkerBackoff is how long the reservation stays before it may move to another worker. A move gives up the slots
 	// that have become free, so the backoff doubles each time, until it outlasts the leases in the way.
-	moveBackoff time.Duration
+	changeWorkerBackoff time.Duration
 	// isStalled is the state when the worker was last offered leases. stalledBy lists every job that has ever stalled
 	// the reservation, or two jobs could take turns forever.
 	isStalled bool
 	stalledBy []*job
-	// hasPreempted means that leases were preempted for the batch, so that nothing else may take their slots.
-	hasPreempted bool
+	// hasPreemptedLeases means that leases were preempted for the batch, so that nothing else may take their slots.
+	hasPreemptedLeases bool
 }
 
 func (r *workerReservation) priority() int32 { return r.batch.stage.job.Settings.Priority }
@@ -40,7 +40,7 @@ func (r *workerReservation) priority() int32 { return r.batch.stage.job.Settings
 // outranks reports whether a new reservation may replace a worker's current one.
 func (r *workerReservation) outranks(current *workerReservation) bool {
 	switch {
-	case current.hasPreempted:
+	case current.hasPreemptedLeases:
 		return false
 	case r.isStalled != current.isStalled:
 		return current.isStalled
@@ -64,14 +64,14 @@ func (l *Ledger) nextBatchToReserveFor(stage *stage, worker *workers.Worker) *ba
 // tryReserveWorker reserves a worker that has no room for a batch, unless the job or the worker has a better
 // reservation.
 func (l *Ledger) tryReserveWorker(batch *batch, worker *workers.Worker) {
-	r := &workerReservation{batch: batch, worker: worker, reservedAt: l.now, moveBackoff: l.cfg.PreemptAfter}
-	if old := batch.stage.job.reservation; old != nil && old.worker.IsReady() {
+	r := &workerReservation{batch: batch, worker: worker, reservedAt: l.now, changeWorkerBackoff: l.cfg.PreemptAfter}
+	if old := batch.stage.job.workerReservation; old != nil && old.worker.IsReady() {
 		// Move only to a worker that would have room by now if the batch had reserved it instead.
-		mayMove := old.worker != worker && l.now.Sub(old.reservedAt) >= old.moveBackoff
+		mayMove := old.worker != worker && l.now.Sub(old.reservedAt) >= old.changeWorkerBackoff
 		if !mayMove || len(l.jobsBlockingBatch(batch, worker, old.reservedAt)) > 0 {
 			return
 		}
-		r.moveBackoff = 2 * old.moveBackoff
+		r.changeWorkerBackoff = 2 * old.changeWorkerBackoff
 	}
 
 	l.updateReservationStall(r)
@@ -86,18 +86,18 @@ func (l *Ledger) tryReserveWorker(batch *batch, worker *workers.Worker) {
 func (l *Ledger) setReservation(r *workerReservation) {
 	job := r.batch.stage.job
 	load := l.loadsByWorker[r.worker]
-	l.releaseReservation(job.reservation)
+	l.releaseReservation(job.workerReservation)
 	l.releaseReservation(load.reservation)
-	job.reservation = r
+	job.workerReservation = r
 	load.reservation = r
 }
 
 // releaseReservation ends a reservation, which may be nil.
 func (l *Ledger) releaseReservation(r *workerReservation) {
 	if r != nil {
-		r.batch.stage.job.reservation = nil
+		r.batch.stage.job.workerReservation = nil
 		l.loadsByWorker[r.worker].reservation = nil
-		l.needsFleetPass = true
+		l.needsOfferToAllWorkers = true
 	}
 }
 
@@ -130,7 +130,7 @@ func (l *Ledger) isReservationNeeded(r *workerReservation) bool {
 	case placement.OK, placement.NeedsIdleWorker:
 		return true
 	case placement.NoFreeSlot, placement.TooFewFreeSlots, placement.GPUsInUse:
-		return l.hasCapacityAlongside(batch, r.worker, (*lease).isDriver)
+		return l.batchFitsBesideLeases(batch, r.worker, (*lease).isStreamDriver)
 	}
 	return false
 }
@@ -150,12 +150,12 @@ func (l *Ledger) updateReservationStall(r *workerReservation) {
 // leave room for the batch. A stream's driver always counts, because each of its leases inherits the slot of the last.
 func (l *Ledger) jobsBlockingBatch(batch *batch, worker *workers.Worker, since model.Time) (jobs []*job) {
 	stays := func(lease *lease) bool {
-		if batch.needsIsolation && lease.batch.stage.isUnbounded() {
+		if batch.needsCrashIsolation && lease.batch.stage.isUnbounded() {
 			return false // see evictStreamsForIsolation
 		}
-		return lease.isDriver() || lease.hasSlot && lease.startedAt <= since
+		return lease.isStreamDriver() || lease.hasSlot && lease.startedAt <= since
 	}
-	if l.hasCapacityAlongside(batch, worker, stays) {
+	if l.batchFitsBesideLeases(batch, worker, stays) {
 		return nil
 	}
 
@@ -183,15 +183,15 @@ func (l *Ledger) isReservedForOtherBatch(worker *workers.Worker, batch *batch) b
 	r := load.reservation
 	job := batch.stage.job
 	switch {
-	case r.hasPreempted:
+	case r.hasPreemptedLeases:
 		return true
 	case job.Settings.Priority > r.priority(), r.isStalled && !slices.Contains(r.stalledBy, job):
 		return false
 	// Whenever this batch has room, so has the waiting one, and fair sharing decides between them.
-	case batch.needsAsMuchAs(r.batch, worker):
+	case batch.needsAsManyResourcesAs(r.batch, worker):
 		return false
 	case r.batch.needsWholeWorker():
-		return job.Settings.Priority < r.priority() || l.now >= load.wholeWorkerCooldownEndsAt
+		return job.Settings.Priority < r.priority() || l.now >= load.wholeWorkerBatchesYieldUntil
 	}
 
 	// Keep no slots free while the waiting batch still lacks its GPUs.
@@ -199,15 +199,15 @@ func (l *Ledger) isReservedForOtherBatch(worker *workers.Worker, batch *batch) b
 	return !lacksGPUs || batch.stage.needs.GPUs > 0
 }
 
-// needsAsMuchAs reports whether a batch needs at least as many of a worker's free slots and GPUs as another.
-func (b *batch) needsAsMuchAs(other *batch, worker *workers.Worker) bool {
+// needsAsManyResourcesAs reports whether a batch needs at least as many of a worker's free slots and GPUs as another.
+func (b *batch) needsAsManyResourcesAs(other *batch, worker *workers.Worker) bool {
 	if b.needsWholeWorker() || other.needsWholeWorker() {
 		return b.needsWholeWorker()
 	}
 	return !b.mayShareSlot() && b.slotsNeeded(worker) >= other.slotsNeeded(worker) && b.stage.needs.GPUs >= other.stage.needs.GPUs
 }
 
-// isBeingEmptied reports whether the worker is reserved for a batch that needs all of it.
-func (load *workerLoad) isBeingEmptied() bool {
+// isReservedForWholeWorkerBatch reports whether the worker is reserved for a batch that needs all of it.
+func (load *workerLoad) isReservedForWholeWorkerBatch() bool {
 	return load.reservation != nil && load.reservation.batch.needsWholeWorker()
 }

@@ -38,13 +38,13 @@ func (l *Ledger) handleWorkerAttached(e WorkerAttached) {
 	}
 	l.deadWorkers.remove(worker.ID)
 	l.joinGroups(worker)
-	l.recordSampleWorker(worker)
+	l.recordLatestWorkerForLabels(worker)
 
 	// Tell the worker which of its leases may continue, and handle the outcomes that it has brought.
 	accept := AcceptSession{
 		Worker:            worker.ID,
 		Session:           worker.Session,
-		Term:              l.term,
+		Term:              l.leaderTerm,
 		LeaseDuration:     l.cfg.Fleet.LeaseDuration,
 		HeartbeatInterval: worker.HeartbeatInterval,
 	}
@@ -59,7 +59,7 @@ func (l *Ledger) handleWorkerAttached(e WorkerAttached) {
 		}
 	}
 	l.emit(accept)
-	l.reconcileInheritedStarts(worker, e)
+	l.reconcileAtMostOnceAttempts(worker, e)
 	for _, o := range e.Outcomes {
 		held[model.FenceFromProto(o.Fence)] = true
 		l.handleOutcome(worker, o)
@@ -70,17 +70,17 @@ func (l *Ledger) handleWorkerAttached(e WorkerAttached) {
 	isMissing := func(lease *lease) bool { return !held[lease.fence] }
 	l.endMatchingLeases(worker, isMissing, func(lease *lease) { l.endLease(lease, missingLeaseCause, "") })
 	if missingLeaseCause == endReturned && worker.LeaseCount < leaseCountBefore {
-		l.fleet.RecordMissedGrant(worker, l.now)
+		l.fleet.RecordUndeliveredGrant(worker, l.now)
 	}
 
-	l.repairWorkerOutputs(worker.ID)
+	l.repairWorkerShuffleCopies(worker.ID)
 	if worker.DrainDeadline > 0 {
 		l.drainWorker(worker)
 	}
 	l.notifyWorkerChanged(worker)
 	l.stopAwaitingWorker(worker.ID)
 	l.scheduleWorkerCheck(worker)
-	l.needsFleetPass = true
+	l.needsOfferToAllWorkers = true
 }
 
 // endCauseForMissingLeases returns why a reattaching worker no longer has some of its leases. The first argument is the
@@ -92,10 +92,10 @@ func endCauseForMissingLeases(before *workers.Worker, hello workers.Hello) lease
 	// The worker is still the same process, so the grants must never have arrived.
 	case before.Incarnation == hello.Incarnation:
 		return endReturned
-	case !before.IsRestartedAs(hello):
+	case !before.IsReplacedAfterCrashBy(hello):
 		return endLost
 	// The worker restarted on purpose because of another lease, so these leases are not to blame.
-	case hello.LastCrash.WasDeliberate:
+	case hello.LastCrash.WasDeliberateExit:
 		return endStopped
 	}
 	return endCrashed
@@ -104,7 +104,7 @@ func endCauseForMissingLeases(before *workers.Worker, hello workers.Hello) lease
 func (l *Ledger) getOrCreateLoad(worker *workers.Worker) *workerLoad {
 	load := l.loadsByWorker[worker]
 	if load == nil {
-		load = &workerLoad{nextCheckAt: model.Never}
+		load = &workerLoad{nextTimerAt: model.Never}
 		l.loadsByWorker[worker] = load
 	}
 	return load
@@ -112,7 +112,7 @@ func (l *Ledger) getOrCreateLoad(worker *workers.Worker) *workerLoad {
 
 // handleSessionLost detaches a worker. That alone doesn't end the leases that the worker has received.
 func (l *Ledger) handleSessionLost(e SessionLost) {
-	if worker := l.fleet.GetInSession(e.Worker, e.Session); worker != nil {
+	if worker := l.fleet.GetIfSessionIsCurrent(e.Worker, e.Session); worker != nil {
 		l.fleet.Detach(worker, l.now)
 		l.withdrawUnsentGrants(worker)
 		l.handleLivenessChange(worker)
@@ -134,7 +134,7 @@ func (l *Ledger) handleGossipStateChanged(e GossipStateChanged) {
 	}
 	if worker != nil {
 		l.handleLivenessChange(worker)
-		l.wakeWorker(worker)
+		l.markWorkerForLeaseOffer(worker)
 	} else if l.cfg.PlanningWorkerName != "" { // recheck batches that waited for this host to start
 		l.recheckAllEligibility()
 	}
@@ -154,7 +154,7 @@ func (l *Ledger) handleLivenessChange(worker *workers.Worker) {
 			l.emitRevoke(lease, "the worker is silent, and gossip reports it dead")
 			l.endLease(lease, endLost, "")
 		})
-		l.repairWorkerOutputs(worker.ID)
+		l.repairWorkerShuffleCopies(worker.ID)
 		l.stopAwaitingWorker(worker.ID)
 	}
 
@@ -183,14 +183,16 @@ func (l *Ledger) forgetWorker(worker *workers.Worker) {
 	delete(l.loadsByWorker, worker)
 	l.fleet.Forget(worker)
 
-	l.repairWorkerOutputs(worker.ID)
+	l.repairWorkerShuffleCopies(worker.ID)
 	l.stopAwaitingWorker(worker.ID)
 	l.notifyWorkerChanged(worker)
 	l.recheckAllEligibility()
 }
 
-// wakeWorker marks a worker as needing work, so that grantLeases offers it leases at the end of the step.
-func (l *Ledger) wakeWorker(worker *workers.Worker) { l.wokenWorkers = append(l.wokenWorkers, worker) }
+// markWorkerForLeaseOffer marks a worker as needing work, so that grantLeases offers it leases at the end of the step.
+func (l *Ledger) markWorkerForLeaseOffer(worker *workers.Worker) {
+	l.workersToOfferLeases = append(l.workersToOfferLeases, worker)
+}
 
 // notifyWorkerChanged wakes the clients that watch a worker.
 func (l *Ledger) notifyWorkerChanged(worker *workers.Worker) {
@@ -198,7 +200,7 @@ func (l *Ledger) notifyWorkerChanged(worker *workers.Worker) {
 }
 
 func (l *Ledger) handleWorkerDrainStarted(e WorkerDrainStarted) {
-	if worker := l.fleet.GetInSession(e.Worker, e.Session); worker != nil && !worker.IsDraining {
+	if worker := l.fleet.GetIfSessionIsCurrent(e.Worker, e.Session); worker != nil && !worker.IsDraining {
 		l.fleet.MarkDraining(worker)
 		l.withdrawUnsentGrants(worker)
 		l.notifyWorkerChanged(worker)

@@ -26,10 +26,10 @@ const (
 
 // checkWorkerTimeLeft returns placement.OK unless the worker's allocation ends too soon for the batch.
 func (l *Ledger) checkWorkerTimeLeft(batch *batch, worker *workers.Worker) placement.Reason {
-	if worker.AllocationEndsAt == 0 {
+	if worker.ScheduledShutdownAt == 0 {
 		return placement.Reason{}
 	}
-	if batch.isPlaceholder {
+	if batch.isUncutPlaceholder {
 		batch = new(l.batchSizedForWorker(batch.stage, worker, batch.from, batch.to))
 	}
 	if l.isExpectedToFinishInTime(batch, worker, 1) || l.mayFinishOnFreshWorker(batch, worker) {
@@ -41,7 +41,7 @@ func (l *Ledger) checkWorkerTimeLeft(batch *batch, worker *workers.Worker) place
 // isExpectedToFinishInTime reports whether n batches like this one, run one after another, are expected to finish
 // before the worker's allocation ends.
 func (l *Ledger) isExpectedToFinishInTime(batch *batch, worker *workers.Worker, n int) bool {
-	if worker.AllocationEndsAt == 0 {
+	if worker.ScheduledShutdownAt == 0 {
 		return true
 	}
 
@@ -52,15 +52,15 @@ func (l *Ledger) isExpectedToFinishInTime(batch *batch, worker *workers.Worker, 
 		duration = max(duration, batch.stage.meanBatchDuration())
 	}
 
-	available := worker.AllocationEndsAt.Sub(l.now) - allocationEndMargin
+	available := worker.ScheduledShutdownAt.Sub(l.now) - allocationEndMargin
 	return float64(n)*durationSafetyFactor*float64(duration) < float64(available)
 }
 
 // mayFinishOnFreshWorker reports whether a batch is worth trying on a worker despite a high estimate. The worker must
 // be fresh, and the batch must not be known to take too long for it.
 func (l *Ledger) mayFinishOnFreshWorker(batch *batch, worker *workers.Worker) bool {
-	left := worker.AllocationEndsAt.Sub(l.now)
-	fresh := worker.AllocationLifetime > 0 && left >= worker.AllocationLifetime-worker.AllocationLifetime/freshLifetimeDivisor
+	left := worker.ScheduledShutdownAt.Sub(l.now)
+	fresh := worker.ScheduledLifetime > 0 && left >= worker.ScheduledLifetime-worker.ScheduledLifetime/freshLifetimeDivisor
 	return fresh && batch.durationLowerBound(worker) < left
 }
 
@@ -68,7 +68,7 @@ func (l *Ledger) mayFinishOnFreshWorker(batch *batch, worker *workers.Worker) bo
 // at an hour. It returns 0 for a stream, which can stop at any time.
 func (b *batch) uncappedEstimatedDuration(worker *workers.Worker) time.Duration {
 	const maxSeconds = 365 * 24 * 3600 // a year; avoids an overflow
-	speed := b.stage.speed.forWorkerWithLink(worker)
+	speed := b.stage.speed.forWorkerIncludingNetwork(worker)
 	if speed == 0 || b.kind != model.KindProcess || b.stage.role == roleStream {
 		return 0
 	}
@@ -83,13 +83,13 @@ func (b *batch) durationLowerBound(worker *workers.Worker) time.Duration {
 	return max(b.knownMinDuration, min(b.uncappedEstimatedDuration(worker), b.stage.meanBatchDuration()))
 }
 
-// recordCutOffAttempt records an attempt that was lost because its worker left, and raises the lower bound on its
+// recordAttemptLostToWorkerExit records an attempt that was lost because its worker left, and raises the lower bound on its
 // batch's duration to the time that the attempt had run.
-func (l *Ledger) recordCutOffAttempt(lease *lease, cause leaseEndCause) {
+func (l *Ledger) recordAttemptLostToWorkerExit(lease *lease, cause leaseEndCause) {
 	batch := lease.batch
 	stage := lease.batch.stage
 	worker := lease.worker
-	isLeaving := worker.IsDraining || worker.AllocationEndsAt > 0 && l.now >= worker.AllocationEndsAt
+	isLeaving := worker.IsDraining || worker.ScheduledShutdownAt > 0 && l.now >= worker.ScheduledShutdownAt
 	wasInterrupted := cause == endStopped || cause == endLost || cause == endExpired
 	if !isLeaving || !wasInterrupted || stage.role == roleStream {
 		return
@@ -100,11 +100,11 @@ func (l *Ledger) recordCutOffAttempt(lease *lease, cause leaseEndCause) {
 	if cause == endStopped {
 		stage.job.unloggedSlotTime.Retried += lease.slotTime(runTime)
 	}
-	lost := stage.job.cutOffAttempts
-	stage.job.cutOffAttempts = placement.LostAttempts{Count: lost.Count + 1, LongestRunTime: max(lost.LongestRunTime, runTime)}
+	lost := stage.job.attemptsLostToWorkerExit
+	stage.job.attemptsLostToWorkerExit = placement.LostAttempts{Count: lost.Count + 1, LongestRunTime: max(lost.LongestRunTime, runTime)}
 
 	batch.knownMinDuration = max(batch.knownMinDuration, runTime)
-	if worker.AllocationEndsAt > 0 {
+	if worker.ScheduledShutdownAt > 0 {
 		batch.knownMinDuration += runTime / minDurationIncreaseDivisor
 	}
 	stage.knownMinBatchDuration = max(stage.knownMinBatchDuration, batch.knownMinDuration)

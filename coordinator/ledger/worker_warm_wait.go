@@ -56,7 +56,7 @@ func (l *Ledger) extendOrEndWarmWait(stage *stage) {
 
 	warm.hasWaitTimer = l.now < warm.waitEndsAt
 	if !warm.hasWaitTimer {
-		l.needsFleetPass = true
+		l.needsOfferToAllWorkers = true
 		return
 	}
 	l.setJobTimer(stage.job, warm.waitEndsAt, func(job *job) {
@@ -100,7 +100,7 @@ func (l *Ledger) recordWarmWorker(stage *stage, worker *workers.Worker) {
 // countStageLeasesOn counts the leases of a stage that have a slot on a worker.
 func (l *Ledger) countStageLeasesOn(stage *stage, worker *workers.Worker) (n int) {
 	for _, lease := range l.loadsByWorker[worker].leases {
-		if lease.batch.stage == stage && !lease.isSlotSharer() {
+		if lease.batch.stage == stage && !lease.sharesSlot() {
 			n++
 		}
 	}

@@ -51,7 +51,7 @@ var errTruncatedDuringCheck = errors.New("the log was shortened while it was che
 // the store could not be read.
 func Check(ctx context.Context, s store.Store, emit func(consensus.Notification)) (CheckReport, error) {
 	for range maxCheckPasses {
-		c := integrityChecker{orderExecutor: orderExecutor{store: s}, emit: emit}
+		c := integrityChecker{storeOrderExecutor: storeOrderExecutor{store: s}, emit: emit}
 		err := c.checkAllObjects(ctx)
 		switch {
 		case c.formatErr != nil:
@@ -68,7 +68,7 @@ func Check(ctx context.Context, s store.Store, emit func(consensus.Notification)
 
 // integrityChecker holds the state of one pass of Check over a log.
 type integrityChecker struct {
-	orderExecutor
+	storeOrderExecutor
 	report              CheckReport
 	emit                func(consensus.Notification)
 	intactSnapshots     []*consensus.Snapshot // the snapshots that are not damaged

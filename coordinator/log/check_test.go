@@ -171,7 +171,7 @@ func TestDamage_RepairedEntryResumesLog(t *testing.T) {
 }
 
 // The only usable snapshot is read a second time, and is reported if it is still damaged.
-func TestDamage_LastSnapshotIsRereadThenReported(t *testing.T) {
+func TestDamage_OnlySnapshotIsReadTwiceBeforeReportingCorruption(t *testing.T) {
 	for _, reads := range []int{1, storetest.Always} {
 		synctest.Test(t, func(t *testing.T) {
 			l := newTestLog(t)

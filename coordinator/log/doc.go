@@ -63,7 +63,7 @@
 // planted_test.go):
 //
 //   - A term has at most one leader, so the fences of two leaders differ. TestSeeds,
-//     TestFailover_CandidateForTakenTermFollows.
+//     TestFailover_CandidateBecomesFollowerIfTermIsTaken.
 //   - All replicas apply the same facts in the same order. A deposed leader forgets the facts that it failed to write.
 //     TestSeeds, TestFailover_DeposedLeaderDropsUnwrittenFacts; "a deposed leader keeps the facts that it applied".
 //   - A deferred order is delivered only when all earlier facts are durable. TestFailover_ReplacesLeaderWithFailedStore

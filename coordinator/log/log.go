@@ -29,18 +29,18 @@ type Options struct {
 // Log is one coordinator's handle on the shared log. Its methods must all be called from the same goroutine.
 type Log struct {
 	machine       *consensus.Machine
-	executor      orderExecutor
+	executor      storeOrderExecutor
 	openedAt      time.Time
 	notifications []consensus.Notification
 
-	ctx           context.Context
-	cancel        context.CancelFunc
-	runningOrders sync.WaitGroup
+	ctx                    context.Context
+	cancel                 context.CancelFunc
+	runningStoreOperations sync.WaitGroup
 
 	storeResults chan consensus.StoreResult
 	ready        chan struct{}
 	timer        *time.Timer
-	timerDueAt   consensus.Time // when the timer fires, or 0
+	nextStepAt   consensus.Time // when the timer fires, or 0
 }
 
 // Open begins to read the log in a store, which may be empty. It doesn't wait
@@ -52,15 +52,15 @@ func Open(s store.Store, o Options) (*Log, error) {
 	return newLog(s, o, keepLogName), nil
 }
 
-// logNaming specifies whether a new term keeps the log's name, or gives the log a new random name.
-type logNaming int
+// logRenameMode specifies whether a new term keeps the log's name, or gives the log a new random name.
+type logRenameMode int
 
 const (
-	keepLogName logNaming = iota
+	keepLogName logRenameMode = iota
 	renameLog
 )
 
-func newLog(s store.Store, options Options, naming logNaming) *Log {
+func newLog(s store.Store, options Options, naming logRenameMode) *Log {
 	config := consensus.Config{
 		WriterAddress:            options.WriterAddress,
 		MinBytesBetweenSnapshots: options.MinBytesBetweenSnapshots,
@@ -74,7 +74,7 @@ func newLog(s store.Store, options Options, naming logNaming) *Log {
 
 	l := &Log{
 		machine:      consensus.New(config),
-		executor:     orderExecutor{store: s, logger: options.Logger, needsTLSMarker: options.UsesTLS},
+		executor:     storeOrderExecutor{store: s, logger: options.Logger, mustRecordTLSRequirement: options.UsesTLS},
 		openedAt:     time.Now(),
 		storeResults: make(chan consensus.StoreResult, 4),
 		ready:        make(chan struct{}, 1),
@@ -88,7 +88,7 @@ func newLog(s store.Store, options Options, naming logNaming) *Log {
 func (l *Log) Close() {
 	l.cancel()
 	l.timer.Stop()
-	l.runningOrders.Wait()
+	l.runningStoreOperations.Wait()
 }
 
 // Ready returns a channel that receives a value when Advance should be called.
@@ -122,15 +122,15 @@ func (l *Log) stepMachine(result consensus.StoreResult) {
 	orders, notifications := l.machine.Step(now, result)
 	l.notifications = append(l.notifications, notifications...)
 	for _, o := range orders {
-		l.runningOrders.Go(func() { l.executeOrder(o) })
+		l.runningStoreOperations.Go(func() { l.executeOrder(o) })
 	}
 
 	// Reset the timer only if it has fired, or if the next step is due before it fires.
-	if now >= l.timerDueAt {
-		l.timerDueAt = 0
+	if now >= l.nextStepAt {
+		l.nextStepAt = 0
 	}
-	if due, ok := l.machine.NextStepAt(); ok && (l.timerDueAt == 0 || due < l.timerDueAt) {
-		l.timerDueAt = due
+	if due, ok := l.machine.NextStepAt(); ok && (l.nextStepAt == 0 || due < l.nextStepAt) {
+		l.nextStepAt = due
 		l.timer.Reset(due - now)
 	}
 }
@@ -155,10 +155,10 @@ func (l *Log) RequestLeadership(term consensus.Term) {
 	l.signalReady()
 }
 
-// ChallengeLeader is like RequestLeadership for the next term, but ends with Deposed if the log has grown since it was
+// TakeOverIfLogUnchanged is like RequestLeadership for the next term, but ends with Deposed if the log has grown since it was
 // last read.
-func (l *Log) ChallengeLeader() {
-	l.machine.ChallengeLeader()
+func (l *Log) TakeOverIfLogUnchanged() {
+	l.machine.TakeOverIfLogUnchanged()
 	l.signalReady()
 }
 

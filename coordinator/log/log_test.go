@@ -164,7 +164,7 @@ func TestFailover_DeposedLeaderDropsUnwrittenFacts(t *testing.T) {
 	})
 }
 
-func TestFailover_IdleLeaderIsDeposedOnCheck(t *testing.T) {
+func TestFailover_IdleLeaderStepsDownAfterCheckingLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
 		a, b := openNode(t, s, "a"), openNode(t, s, "b")
@@ -175,7 +175,7 @@ func TestFailover_IdleLeaderIsDeposedOnCheck(t *testing.T) {
 	})
 }
 
-func TestFailover_CandidateForTakenTermFollows(t *testing.T) {
+func TestFailover_CandidateBecomesFollowerIfTermIsTaken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
 		a, b := openNode(t, s, "a"), openNode(t, s, "b")

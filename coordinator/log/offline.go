@@ -49,8 +49,8 @@ func AppendOffline(ctx context.Context, s store.Store, buildFacts func() ([][]by
 }
 
 // openAsLeader begins a new term in an existing log. The caller closes the log.
-func openAsLeader(ctx context.Context, s store.Store, naming logNaming) (*Log, error) {
-	executor := orderExecutor{store: s}
+func openAsLeader(ctx context.Context, s store.Store, naming logRenameMode) (*Log, error) {
+	executor := storeOrderExecutor{store: s}
 	firstEntry, snapshots, err := executor.listLog(ctx, consensus.ListLog{})
 	if err != nil {
 		return nil, err

@@ -23,17 +23,17 @@ const (
 	lowSpaceThresholdBytes = 64 << 20
 )
 
-// orderExecutor carries out the orders of a consensus.Machine in a store.
-type orderExecutor struct {
+// storeOrderExecutor carries out the orders of a consensus.Machine in a store.
+type storeOrderExecutor struct {
 	store  store.Store
 	logger *slog.Logger
-	// needsTLSMarker means that tlsMarkerObject must be created before the next entry. It needs no lock: only
+	// mustRecordTLSRequirement means that tlsMarkerObject must be created before the next entry. It needs no lock: only
 	// createEntry uses it, and entries are created one at a time.
-	needsTLSMarker bool
+	mustRecordTLSRequirement bool
 }
 
 // executeOrder carries out an order and returns its result, or nil if it has none.
-func (e *orderExecutor) executeOrder(ctx context.Context, o consensus.Order) consensus.StoreResult {
+func (e *storeOrderExecutor) executeOrder(ctx context.Context, o consensus.Order) consensus.StoreResult {
 	timeout := entryTimeout
 	switch o.(type) {
 	case consensus.LoadSnapshot, consensus.SaveSnapshot, consensus.CompactLog:
@@ -68,21 +68,21 @@ func (e *orderExecutor) executeOrder(ctx context.Context, o consensus.Order) con
 }
 
 // createEntry writes an entry, unless its number is taken.
-func (e *orderExecutor) createEntry(ctx context.Context, o consensus.CreateEntry) error {
-	if err := e.ensureTLSMarker(ctx); err != nil {
+func (e *storeOrderExecutor) createEntry(ctx context.Context, o consensus.CreateEntry) error {
+	if err := e.recordTLSRequirementInStore(ctx); err != nil {
 		return err
 	}
 	return e.store.Create(ctx, o.Number.ObjectName(), bytes.NewReader(o.Data))
 }
 
-func (e *orderExecutor) warnOnError(ctx context.Context, message string, err error) {
+func (e *storeOrderExecutor) warnOnError(ctx context.Context, message string, err error) {
 	if err != nil && e.logger != nil && !errors.Is(err, context.Canceled) {
 		e.logger.WarnContext(ctx, message, "error", err)
 	}
 }
 
 // fetchEntries reads consecutive entries, and returns them up to the first missing entry.
-func (e *orderExecutor) fetchEntries(ctx context.Context, o consensus.FetchEntries) ([][]byte, error) {
+func (e *storeOrderExecutor) fetchEntries(ctx context.Context, o consensus.FetchEntries) ([][]byte, error) {
 	names := make([]string, o.Count)
 	for i := range names {
 		names[i] = (o.From + consensus.EntryNumber(i)).ObjectName()
@@ -101,7 +101,7 @@ func (e *orderExecutor) fetchEntries(ctx context.Context, o consensus.FetchEntri
 }
 
 // readEntriesConcurrently reads entries concurrently. An oversized entry is truncated, and so fails its checksum.
-func (e *orderExecutor) readEntriesConcurrently(ctx context.Context, names []string) ([][]byte, []error) {
+func (e *storeOrderExecutor) readEntriesConcurrently(ctx context.Context, names []string) ([][]byte, []error) {
 	entries := make([][]byte, len(names))
 	errs := make([]error, len(names))
 	var group sync.WaitGroup
@@ -114,7 +114,7 @@ func (e *orderExecutor) readEntriesConcurrently(ctx context.Context, names []str
 
 // listLog lists the first entry after o.AfterEntry, and then the snapshots. This order ensures that, if an entry was
 // deleted, the snapshot that replaces it is in the result.
-func (e *orderExecutor) listLog(
+func (e *storeOrderExecutor) listLog(
 	ctx context.Context, o consensus.ListLog,
 ) (next consensus.EntryNumber, snapshots []consensus.SnapshotRef, err error) {
 	for object, err := range e.store.List(ctx, consensus.ObjectPrefix, o.AfterEntry.ObjectName()) {
@@ -151,7 +151,7 @@ func (e *orderExecutor) listLog(
 
 // saveSnapshot writes a snapshot. It succeeds if the snapshot already exists: the name contains a checksum, so the
 // existing snapshot is identical.
-func (e *orderExecutor) saveSnapshot(ctx context.Context, snapshot *consensus.Snapshot) error {
+func (e *storeOrderExecutor) saveSnapshot(ctx context.Context, snapshot *consensus.Snapshot) error {
 	err := e.store.Create(ctx, snapshot.SnapshotRef().ObjectName(), snapshot.Encode())
 	if errors.Is(err, store.ErrExists) {
 		return nil

@@ -26,9 +26,9 @@ func RequiresTLS(ctx context.Context, s store.Store) (bool, error) {
 	return false, nil
 }
 
-// ensureTLSMarker creates the object tlsMarkerObject, if this log still needs it.
-func (e *orderExecutor) ensureTLSMarker(ctx context.Context) error {
-	if !e.needsTLSMarker {
+// recordTLSRequirementInStore creates the object tlsMarkerObject, if this log still needs it.
+func (e *storeOrderExecutor) recordTLSRequirementInStore(ctx context.Context) error {
+	if !e.mustRecordTLSRequirement {
 		return nil
 	}
 
@@ -36,6 +36,6 @@ func (e *orderExecutor) ensureTLSMarker(ctx context.Context) error {
 	if err != nil && !errors.Is(err, store.ErrExists) {
 		return err
 	}
-	e.needsTLSMarker = false
+	e.mustRecordTLSRequirement = false
 	return nil
 }

@@ -15,18 +15,18 @@ const (
 	packedEntryBytes  = 8 // no allowance for growth, as a packed list is allocated at its exact size
 )
 
-// EstimateDecodedListBytes estimates the memory that the lists and maps of an encoded message will need after decoding.
+// EstimateRepeatedFieldMemory estimates the memory that the lists and maps of an encoded message will need after decoding.
 // That can be a hundred times the message's size, since an empty entry is encoded in two bytes. It stops counting at
 // malformed data, and at the nesting depth that the decoder rejects.
 //
 // It returns an error if a packed list or a non-repeated message field is encoded in several parts.
 // No encoder does that, and the decoder would copy the whole list for each part, which takes
 // quadratic time.
-func EstimateDecodedListBytes(data []byte, message protoreflect.MessageDescriptor) (int64, error) {
-	return estimateNestedListBytes(data, message, protowire.DefaultRecursionLimit)
+func EstimateRepeatedFieldMemory(data []byte, message protoreflect.MessageDescriptor) (int64, error) {
+	return estimateNestedFieldMemory(data, message, protowire.DefaultRecursionLimit)
 }
 
-func estimateNestedListBytes(data []byte, message protoreflect.MessageDescriptor, depthLeft int) (total int64, _ error) {
+func estimateNestedFieldMemory(data []byte, message protoreflect.MessageDescriptor, depthLeft int) (total int64, _ error) {
 	// seen lists the fields so far that may occur only once: packed lists and non-repeated messages.
 	seen := make([]protowire.Number, 0, 16)
 	for len(data) > 0 && depthLeft > 0 {
@@ -46,16 +46,16 @@ func estimateNestedListBytes(data []byte, message protoreflect.MessageDescriptor
 			_, _, tagBytes := protowire.ConsumeTag(encoded)
 			content, _ = protowire.ConsumeBytes(encoded[tagBytes:])
 		}
-		if wireType == protowire.BytesType && decoderMergesOccurrences(field) {
+		if wireType == protowire.BytesType && isMergedWhenEncodedTwice(field) {
 			if slices.Contains(seen, number) {
 				return 0, fmt.Errorf("the field %s is encoded more than once", field.FullName())
 			}
 			seen = append(seen, number)
 		}
 
-		total += estimateEntryBytes(content, field)
+		total += estimateDecodedElementBytes(content, field)
 		if field.Message() != nil {
-			nestedBytes, err := estimateNestedListBytes(content, field.Message(), depthLeft-1)
+			nestedBytes, err := estimateNestedFieldMemory(content, field.Message(), depthLeft-1)
 			if err != nil {
 				return 0, err
 			}
@@ -65,13 +65,13 @@ func estimateNestedListBytes(data []byte, message protoreflect.MessageDescriptor
 	return total, nil
 }
 
-// decoderMergesOccurrences reports whether the decoder merges all occurrences of a field into one value.
-func decoderMergesOccurrences(field protoreflect.FieldDescriptor) bool {
+// isMergedWhenEncodedTwice reports whether the decoder merges all occurrences of a field into one value.
+func isMergedWhenEncodedTwice(field protoreflect.FieldDescriptor) bool {
 	return field.IsPacked() || field.Message() != nil && field.Cardinality() != protoreflect.Repeated
 }
 
-// estimateEntryBytes estimates the memory for one occurrence of a field, not counting the lists nested inside it.
-func estimateEntryBytes(content []byte, field protoreflect.FieldDescriptor) int64 {
+// estimateDecodedElementBytes estimates the memory for one occurrence of a field, not counting the lists nested inside it.
+func estimateDecodedElementBytes(content []byte, field protoreflect.FieldDescriptor) int64 {
 	switch {
 	case field.Cardinality() != protoreflect.Repeated:
 		return 0

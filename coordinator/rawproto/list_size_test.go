@@ -14,7 +14,7 @@ import (
 
 // Bytes runs on a request before the decoder does, so it must itself survive nesting that is deep enough to
 // overflow the stack.
-func TestDecodedListBytes_LimitsRecursionDepth(t *testing.T) {
+func TestRepeatedFieldMemory_LimitsRecursionDepth(t *testing.T) {
 	stage := (&pb.Stage{}).ProtoReflect().Descriptor()
 	repeat := stage.Fields().ByName("repeat")
 	var reversed []byte
@@ -26,20 +26,20 @@ func TestDecodedListBytes_LimitsRecursionDepth(t *testing.T) {
 		}
 	}
 	slices.Reverse(reversed)
-	got, err := EstimateDecodedListBytes(reversed, stage)
+	got, err := EstimateRepeatedFieldMemory(reversed, stage)
 	if stages, want := got/MessageEntryBytes, int64(protowire.DefaultRecursionLimit/2); stages != want {
 		t.Errorf("%d nested stages were counted (%v), want %d", stages, err, want)
 	}
 }
 
-func TestDecodedListBytes_ChargesEightBytesPerPackedNumber(t *testing.T) {
+func TestRepeatedFieldMemory_CountsEightBytesPerPackedNumber(t *testing.T) {
 	const cuts = 1000
 	for _, cut := range []int64{0, 1 << 40, -1} {
 		data, err := proto.Marshal(&workpb.Fragment{Cuts: slices.Repeat([]int64{cut}, cuts)})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got, _ := EstimateDecodedListBytes(data, (&workpb.Fragment{}).ProtoReflect().Descriptor()); got < 8*cuts || got > 9*cuts {
+		if got, _ := EstimateRepeatedFieldMemory(data, (&workpb.Fragment{}).ProtoReflect().Descriptor()); got < 8*cuts || got > 9*cuts {
 			t.Errorf("%d cuts at %d are charged %d bytes, want about 8 each", cuts, cut, got)
 		}
 	}
@@ -47,14 +47,14 @@ func TestDecodedListBytes_ChargesEightBytesPerPackedNumber(t *testing.T) {
 
 // A packed list that is encoded in several parts must be refused, because the decoder would copy the list once for
 // each part.
-func TestDecodedListBytes_RejectsFieldEncodedTwice(t *testing.T) {
+func TestRepeatedFieldMemory_RejectsFieldEncodedTwice(t *testing.T) {
 	options := &pb.CommandOptions{OkExit: []uint32{1}}
 	for field, part := range map[string]proto.Message{"CommandOptions.ok_exit": options, "Stage.command_options": &pb.Stage{CommandOptions: options}} {
 		data, err := proto.Marshal(part)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := EstimateDecodedListBytes(slices.Repeat(data, 2), part.ProtoReflect().Descriptor()); err == nil || !strings.Contains(err.Error(), field) {
+		if _, err := EstimateRepeatedFieldMemory(slices.Repeat(data, 2), part.ProtoReflect().Descriptor()); err == nil || !strings.Contains(err.Error(), field) {
 			t.Errorf("got %v, want an error that names %s", err, field)
 		}
 	}

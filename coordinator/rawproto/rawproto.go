@@ -40,23 +40,23 @@ type Message []byte
 // minPooledBufferBytes is the smallest buffer that gRPC returns to its pool.
 const minPooledBufferBytes = 1<<10 + 1
 
-// TrackedMessage is an encoded message with a callback, OnWritten, which is called when gRPC has written or dropped the
+// MessageWithCallback is an encoded message with a callback, OnWritten, which is called when gRPC has written or dropped the
 // message. If the connection breaks, OnWritten may never be called. Several messages may share the same Data.
 //
-// gRPC has no such callback, but it returns each buffer to its pool when it is done. A TrackedMessage therefore acts as
+// gRPC has no such callback, but it returns each buffer to its pool when it is done. A MessageWithCallback therefore acts as
 // the pool of its own buffer.
-type TrackedMessage struct {
+type MessageWithCallback struct {
 	Data      []byte
 	OnWritten func()
 }
 
 // Get implements mem.BufferPool. It is never called.
-func (*TrackedMessage) Get(length int) *[]byte { b := make([]byte, length); return &b }
+func (*MessageWithCallback) Get(length int) *[]byte { b := make([]byte, length); return &b }
 
 // Put implements mem.BufferPool. gRPC calls it when it has finished with the message's buffer.
-func (t *TrackedMessage) Put(*[]byte) { t.OnWritten() }
+func (t *MessageWithCallback) Put(*[]byte) { t.OnWritten() }
 
-// Codec returns a gRPC codec that sends a *TrackedMessage and receives a *Message unchanged. It treats all other
+// Codec returns a gRPC codec that sends a *MessageWithCallback and receives a *Message unchanged. It treats all other
 // messages as protobuf.
 func Codec() encoding.CodecV2 { return passthroughCodec{encoding.GetCodecV2(proto.Name)} }
 
@@ -64,7 +64,7 @@ type passthroughCodec struct{ encoding.CodecV2 }
 
 // Marshal encodes a message.
 func (c passthroughCodec) Marshal(v any) (mem.BufferSlice, error) {
-	m, ok := v.(*TrackedMessage)
+	m, ok := v.(*MessageWithCallback)
 	if !ok {
 		return c.CodecV2.Marshal(v)
 	}

@@ -27,7 +27,7 @@ func TestFindField(t *testing.T) {
 
 func TestCodec_RoundTripsRawAndProtoMessages(t *testing.T) {
 	sent := []byte("anything")
-	data, err := Codec().Marshal(&TrackedMessage{Data: sent, OnWritten: func() {}})
+	data, err := Codec().Marshal(&MessageWithCallback{Data: sent, OnWritten: func() {}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -34,7 +34,7 @@ func dialAs(t *testing.T, server *Server, dir string, roles map[string]identity.
 		if err != nil {
 			t.Fatal(err)
 		}
-		reloader, err := identity.OpenReloader(files)
+		reloader, err := identity.OpenCertReloader(files)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -96,8 +96,8 @@ func checkInspect(t *testing.T, client *api.Client, id string, want accessRights
 
 // A job belongs to its submitter. Other users can list it, and --access decides what else they may do.
 func TestAccess_FlagControlsOtherUsersJobs(t *testing.T) {
-	for _, access := range []coordinator.Access{coordinator.AccessOwn, coordinator.AccessRead, coordinator.AccessAll} {
-		s, dir := startWithTLS(t, func(c *Config) { c.Coordinator.Access = access })
+	for _, access := range []coordinator.JobAccessPolicy{coordinator.AccessOwn, coordinator.AccessRead, coordinator.AccessAll} {
+		s, dir := startWithTLS(t, func(c *Config) { c.Coordinator.JobAccess = access })
 		ctx := testContext(t)
 		conns := dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "ben": identity.Client, "olga": identity.Operator})
 		anna := api.NewClient(conns["anna"])
@@ -150,7 +150,7 @@ func TestAccess_FlagControlsOtherUsersJobs(t *testing.T) {
 	}
 }
 
-func checkAccess(t *testing.T, access coordinator.Access, user, action string, err error, may bool) {
+func checkAccess(t *testing.T, access coordinator.JobAccessPolicy, user, action string, err error, may bool) {
 	t.Helper()
 	if forbidden := err != nil && api.CodeOf(err) == api.Forbidden; forbidden == may {
 		t.Errorf("--access %s: %s calls %q on anna's job: got %v, want allowed %v", access, user, action, err, may)
@@ -248,7 +248,7 @@ func TestOverload_SubmissionFloodDoesNotBlockOtherClients(t *testing.T) {
 
 // A coordinator's certificate must be allowed to call DescribeCoordinator. A leader uses that call to ask how much
 // of the log its standby has read.
-func TestRoles_CoordinatorMayDescribeAnother(t *testing.T) {
+func TestRoles_CoordinatorMayQueryStatusOfPeer(t *testing.T) {
 	s, dir := startWithTLS(t, func(*Config) {})
 	peer := api.NewClient(dialAs(t, s, dir, map[string]identity.Role{"peer": identity.Coordinator})["peer"])
 	if _, err := peer.DescribeCoordinator(testContext(t)); err != nil {

@@ -35,7 +35,7 @@ func (s *Server) setUpAuthentication() (authentication, error) {
 // setUpTLS loads the coordinator's certificate into s.certReloader, and returns the credentials for mutual TLS.
 func (s *Server) setUpTLS() (authentication, error) {
 	s.renewOwnCertificateIfDue() // it may have expired while the coordinator was down
-	reloader, err := identity.OpenReloader(s.config.TLS)
+	reloader, err := identity.OpenCertReloader(s.config.TLS)
 	if err != nil {
 		return authentication{}, err
 	}

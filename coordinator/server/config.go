@@ -96,7 +96,7 @@ func (c Config) validate() error {
 
 	hasTLS, hasGossipKey := c.TLS.Set(), c.GossipKeyFile != ""
 	return errors.Join(
-		identity.CheckExposure(identity.Coordinator, hasTLS, hasGossipKey, c.Insecure, c.ListenAddr, c.GossipAddr),
+		identity.CheckListenSecurity(identity.Coordinator, hasTLS, hasGossipKey, c.Insecure, c.ListenAddr, c.GossipAddr),
 		c.TelemetryAddrs.Check(hasTLS, c.Insecure),
 	)
 }
@@ -104,7 +104,7 @@ func (c Config) validate() error {
 // warnIfExposed logs a warning about unprotected addresses, which are allowed only because Insecure is set.
 func (c Config) warnIfExposed() {
 	hasTLS, hasGossipKey := c.TLS.Set(), c.GossipKeyFile != ""
-	if exposure := identity.ExposureWarning(identity.Coordinator, hasTLS, hasGossipKey, c.ListenAddr, c.GossipAddr); exposure != "" {
+	if exposure := identity.InsecureListenWarning(identity.Coordinator, hasTLS, hasGossipKey, c.ListenAddr, c.GossipAddr); exposure != "" {
 		c.Logger.Warn(exposure + ", as --insecure says")
 	}
 }

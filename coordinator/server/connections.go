@@ -35,7 +35,7 @@ func (s *Server) limitConnections() []grpc.ServerOption {
 	limited := connlimit.Listen(s.listener, maxHandshakes, maxKnownPeers, s.config.Logger)
 	s.listener = limited
 
-	maxMemoryBytes, maxWorkers := s.coordinator.Limits()
+	maxMemoryBytes, maxWorkers := s.coordinator.MemoryAndSessionLimits()
 	return []grpc.ServerOption{grpc.StatsHandler(connectionTracker{
 		listener:         limited,
 		maxPerCaller:     int(min(maxMemoryBytes/memoryBytesPerConnection, math.MaxInt32)),
@@ -67,7 +67,7 @@ func (c connectionTracker) HandleConn(ctx context.Context, event stats.ConnStats
 // certificate that is not bound to one worker's name.
 func (c connectionTracker) maxConnectionsForCaller(ctx context.Context) int {
 	mayBeWorker := identity.RequireRole(ctx, identity.Worker) == nil
-	if mayBeWorker && identity.RequireName(ctx, "") == nil { // only a certificate that allows any name allows ""
+	if mayBeWorker && identity.RequireNameMatchesCert(ctx, "") == nil { // only a certificate that allows any name allows ""
 		return c.maxPerCaller + c.maxForAllWorkers
 	}
 	return c.maxPerCaller

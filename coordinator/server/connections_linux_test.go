@@ -49,7 +49,7 @@ func TestConnectionLimit_AppliesPerCertificate(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	reloader, err := identity.OpenReloader(files)
+	reloader, err := identity.OpenCertReloader(files)
 	if err != nil {
 		t.Fatal(err)
 	}

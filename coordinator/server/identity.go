@@ -111,7 +111,7 @@ func (s *Server) liveCoordinatorAddresses() identity.CoordinatorAddresses {
 		if !isLiveCoordinator || len(m.GRPCAddresses) == 0 {
 			continue
 		}
-		leadsOtherStore := m.Term > 0 && m.LogName != s.announcedLogName.Load()
+		leadsOtherStore := m.LeaderTerm > 0 && m.LeaderLogName != s.announcedLogName.Load()
 		if leadsOtherStore {
 			continue
 		}
@@ -129,7 +129,7 @@ func (s *Server) renewOwnCertificateIfDue() {
 	if s.config.CAKeyFile == "" {
 		return
 	}
-	if err := identity.RenewLocallyIfDue(s.config.TLS, s.config.CAKeyFile); err != nil {
+	if err := identity.RenewWithCAKeyIfDue(s.config.TLS, s.config.CAKeyFile); err != nil {
 		s.config.Logger.Warn("the coordinator can't renew its certificate: replace the file before it expires",
 			"file", s.config.TLS.Cert, "error", err)
 	}

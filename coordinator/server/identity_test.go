@@ -57,7 +57,7 @@ func newcomerWithToken(t *testing.T, dir string, role identity.Role, coordinator
 }
 
 func (n newcomer) dial() (identity.CoordinatorConn, error) {
-	reloader, err := identity.OpenReloader(n.TLSFiles())
+	reloader, err := identity.OpenCertReloader(n.TLSFiles())
 	if err != nil {
 		return nil, err
 	}
@@ -98,7 +98,7 @@ func TestIdentity_ExchangesTokenForCertificate(t *testing.T) {
 	if got, err := os.ReadFile(worker.GossipKeyFile()); err != nil || len(got) == 0 {
 		t.Errorf("a worker has no gossip keys: %v", err)
 	}
-	reloader, err := identity.OpenReloader(worker.TLSFiles())
+	reloader, err := identity.OpenCertReloader(worker.TLSFiles())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -31,7 +31,7 @@ func (s *Server) checkStoreMatchesCluster(ctx context.Context) error {
 
 	for _, m := range s.discoverOtherCoordinators(ctx) {
 		// Check the store again, because a leader with the same store may have begun the log meanwhile.
-		if isLeader := m.Term > 0; isLeader && isStoreEmpty() {
+		if isLeader := m.LeaderTerm > 0; isLeader && isStoreEmpty() {
 			return fmt.Errorf("the coordinator at %s leads this cluster, but the store %s is empty, so it is not the cluster's: "+
 				"give the leader's --store; or leave out --join to start another cluster",
 				strings.Join(m.GRPCAddresses, ","), location.Redacted(s.config.StoreURL))

@@ -37,9 +37,9 @@ type Server struct {
 	coordinator     *coordinator.Coordinator
 	gossip          *gossip.Gossip
 	store           store.Store
-	tempStoreDir    string             // a temporary store that is removed at the end, or empty
-	stopAfterDrain  func()             // ends Run
-	certReloader    *identity.Reloader // nil without TLS
+	tempStoreDir    string                 // a temporary store that is removed at the end, or empty
+	stopAfterDrain  func()                 // ends Run
+	certReloader    *identity.CertReloader // nil without TLS
 	telemetryServer *export.Server
 	grpcMetrics     *grpcprometheus.ServerMetrics
 	logWriteLatency prometheus.Histogram
@@ -122,7 +122,7 @@ func (s *Server) coordinatorConfig(peerDialOptions []grpc.DialOption) coordinato
 	c := s.config.Coordinator
 	c.Store = logLatencyStore{Store: s.store, writeLatency: s.logWriteLatency}
 	c.StoreURL = s.config.StoreURL
-	c.Durable = true
+	c.HasDurableLog = true
 	c.Address = s.advertisedAddr
 	c.PeerDialOptions = peerDialOptions
 	c.UsesCertificates = s.config.TLS.Set()

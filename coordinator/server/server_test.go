@@ -438,7 +438,7 @@ func TestRoles_EachMayCallOnlyItsMethods(t *testing.T) {
 		identity.Coordinator: {},
 		identity.Monitor:     {},
 	} {
-		reloader, err := identity.OpenReloader(certFor(role))
+		reloader, err := identity.OpenCertReloader(certFor(role))
 		if err != nil {
 			t.Fatal(err)
 		}

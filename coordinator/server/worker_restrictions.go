@@ -29,7 +29,7 @@ func (s *Server) configureWorkerRestrictions() (err error) {
 		return err
 	}
 
-	c.Coordinator.LeaseKeys = s.leaseKeys.Keys
-	c.Coordinator.PrivateStore = !c.ShareStore
+	c.Coordinator.LeaseSigningKeys = s.leaseKeys.Keys
+	c.Coordinator.ProxyWorkerStoreAccess = !c.ShareStore
 	return nil
 }

@@ -180,7 +180,7 @@ func TestWorkerAccess_LimitedToObjectsOfItsLease(t *testing.T) {
 
 // An updated stream starts from the checkpoint of the job that it replaces, so its worker must be allowed to read
 // that job's objects.
-func TestWorkerAccess_MayReadReplacedJobsObjects(t *testing.T) {
+func TestWorkerAccess_ReplacementJobMayReadOldJobsObjects(t *testing.T) {
 	s, dir := startWithTLS(t, useLongLeases)
 	ctx := testContext(t)
 	conns := dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "honest": identity.Worker})
@@ -206,7 +206,7 @@ func TestAccess_BookmarkLimitedToOwnerAndLeaseHolder(t *testing.T) {
 	ctx, folder := testContext(t), t.TempDir()
 	s, dir := startWithTLS(t, func(c *Config) {
 		useLongLeases(c)
-		c.StoreURL, c.Coordinator.Access = folder, coordinator.AccessOwn
+		c.StoreURL, c.Coordinator.JobAccess = folder, coordinator.AccessOwn
 	})
 	objects, err := open.Store(ctx, folder)
 	noError(t, err)

@@ -50,7 +50,7 @@ func FormatWaitReasons(reasons []placement.Reason) (sentences []string) {
 }
 
 // streamInputFragments returns one fragment for each file pattern and topic that a stream reads. Only the Name of each
-// fragment is set. The list is empty if ExtractSpecOverflow has removed the source from the spec.
+// fragment is set. The list is empty if ExtractLargeSpecFields has removed the source from the spec.
 func streamInputFragments(s *pb.Source) (inputs []*workpb.Fragment) {
 	for _, pattern := range s.GetFiles() {
 		inputs = append(inputs, &workpb.Fragment{Name: pattern})
@@ -74,7 +74,7 @@ func RunningBatchesToProto(p *workpb.Plan, leases []placement.LeaseView) []*pb.R
 			Attempt:    lease.Attempt,
 			Worker:     string(lease.Worker),
 			Kind:       lease.Kind,
-			SlowRecord: lease.SlowRecord,
+			SlowRecord: lease.SlowCallRecordName,
 			Waiting:    lease.IsQueued,
 			Age:        durationpb.New(lease.Age),
 			Left:       durationpb.New(lease.TimeLeft),
@@ -136,14 +136,14 @@ func explainBatchSizing(job placement.JobView) []string {
 		return nil
 	}
 
-	sentences := []string{formatCutRule(job.Plan.Stages[0].Cut)}
+	sentences := []string{formatBatchingPolicy(job.Plan.Stages[0].Cut)}
 	for n := range job.ScanStages() {
-		if text := formatCutRule(job.StagePlan(n).Cut); text != sentences[0] && len(sentences) < MaxExplainedFragments {
+		if text := formatBatchingPolicy(job.StagePlan(n).Cut); text != sentences[0] && len(sentences) < MaxExplainedFragments {
 			sentences = append(sentences, fmt.Sprintf("Stage %d: %s", n, text))
 		}
 	}
 
-	for _, cost := range job.FixedCosts {
+	for _, cost := range job.FixedBatchCosts {
 		sentences = append(sentences, fmt.Sprintf("Each batch of stage %d has a fixed cost of about %s, so batches are made larger to amortize it.",
 			cost.Stage, roundToTwoDigits(cost.PerBatch)))
 	}
@@ -163,7 +163,7 @@ func roundToTwoDigits(d time.Duration) time.Duration {
 	return d.Round(unit)
 }
 
-func formatCutRule(c *workpb.CutPolicy) string {
+func formatBatchingPolicy(c *workpb.CutPolicy) string {
 	switch c.GetRule() {
 	case workpb.CutRule_CUT_RULE_ONE:
 		return "The source is one batch."

@@ -12,9 +12,9 @@ import (
 // A plan with many files keeps them in a file list, which is a separate object in the store. The ledger then knows
 // the files only by number, and describes a batch by its first and last split (a split is part of one file).
 
-// FileListWithoutLayout returns a copy of a plan's FileList without the large Layout field. It returns nil if the plan
+// FileListReference returns a copy of a plan's FileList without the large Layout field. It returns nil if the plan
 // is nil or has no file list.
-func FileListWithoutLayout(p *workpb.Plan) *workpb.FileList {
+func FileListReference(p *workpb.Plan) *workpb.FileList {
 	list := p.GetFileList()
 	if list == nil {
 		return nil
@@ -22,8 +22,8 @@ func FileListWithoutLayout(p *workpb.Plan) *workpb.FileList {
 	return &workpb.FileList{Object: list.Object, ObjectBytes: list.ObjectBytes, Sha256: list.Sha256, Files: list.Files}
 }
 
-// FailedFileListSplits returns the first and last split of a failed batch, if its files are in a file list.
-func FailedFileListSplits(failure *facts.JobFailure) []*workpb.Split {
+// FailedBatchSplitsInFileList returns the first and last split of a failed batch, if its files are in a file list.
+func FailedBatchSplitsInFileList(failure *facts.JobFailure) []*workpb.Split {
 	if splits := failure.GetSplits(); len(splits) > 0 && splits[0].Source == nil {
 		return splits
 	}

@@ -34,7 +34,7 @@ func randomPlans(t *testing.T, seed uint64) (inline, listed *workpb.Plan) {
 	return m, &workpb.Plan{Stages: m.Stages, FileList: list}
 }
 
-func TestFileList_BatchesLikeInlineFragments(t *testing.T) {
+func TestFileList_YieldsSameBatchesAsFilesListedInPlan(t *testing.T) {
 	for seed := range uint64(300) {
 		inline, listed := randomPlans(t, seed)
 		if err := model.ValidatePlan(listed); err != nil {

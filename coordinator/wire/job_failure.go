@@ -50,7 +50,7 @@ func jobFailureToProto(fact *facts.JobFailure) *pb.Failure {
 
 // formatFailedInputRanges formats the parts of the source that a failed batch read.
 func formatFailedInputRanges(fact *facts.JobFailure) string {
-	if splits := FailedFileListSplits(fact); len(splits) > 0 {
+	if splits := FailedBatchSplitsInFileList(fact); len(splits) > 0 {
 		return formatFileNumbers(splits)
 	}
 

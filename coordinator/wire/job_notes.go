@@ -27,10 +27,10 @@ func buildJobNotes(job placement.JobView) []*pb.Note {
 	notes := note.Add(slices.Clip(job.Plan.GetNotes()), job.Stats.Counters.GetNotes()...)
 	notes = note.Add(notes, job.Stats.StreamStatus.GetNotes()...)
 
-	if job.TypeWideningFailure != nil {
+	if job.FailureRequiringWiderTypes != nil {
 		// Put the note about the restart first, because the planner's notes may report that it has widened the
 		// types further.
-		notes = append([]*pb.Note{protocol.RestartNote(job.TypeWideningFailure.Widenings)}, notes...)
+		notes = append([]*pb.Note{protocol.RestartNote(job.FailureRequiringWiderTypes.Widenings)}, notes...)
 	}
 	if job.ShuffleLossRestarts >= state.MaxShuffleLossRestarts {
 		notes = append(notes, note.LostShuffleServers.New("worker", job.LastLostShuffleServer))
@@ -64,17 +64,17 @@ func buildJobNotes(job placement.JobView) []*pb.Note {
 // missing work.
 func buildRetryWarnings(j *state.Job) []*pb.Note {
 	switch {
-	case j.NeedsRebuild():
+	case j.NeedsFullOutputRebuild():
 		return []*pb.Note{note.RetryCannotAdd.New()}
-	case !j.CanReopen():
+	case !j.CanBeRetried():
 		return nil
 	case j.HasLocalOutputs():
 		return []*pb.Note{note.RetryStartsOver.New()}
 	}
 
-	repeatingStage, _ := j.LastStageRepeatingCalls()
+	repeatingStage, _ := j.LastStageWhoseCallsRetryRepeats()
 	repeatsCalls := repeatingStage != 0
-	if !repeatsCalls && j.RetryAppendsToPipeline() {
+	if !repeatsCalls && j.RetryReordersPipelineRecords() {
 		return []*pb.Note{note.RetryAppends.New()}
 	}
 	// No warning is needed if no call is repeated. That includes a done job in which each program invocation writes its

@@ -34,14 +34,14 @@ func JobToProto(view placement.JobView, id string) *pb.Job {
 		Name:      string(name),
 		Title:     JobTitle(view.Job),
 		Follows:   view.Settings.IsStream,
-		State:     view.PublicState(),
+		State:     view.ClientVisibleState(),
 		Paused:    view.IsPaused,
 		Uploading: view.AwaitsUploads && !view.Phase.HasEnded(),
 		Stats:     jobStatsToProto(view),
 		Submitted: TimeToProto(view.SubmittedAt.Add(view.ClockSkew)),
 		Notes:     buildJobNotes(view),
 		User:      view.Settings.User,
-		Retriable: view.CanReopen() && view.SupersededBy == 0,
+		Retriable: view.CanBeRetried() && view.SupersededBy == 0,
 		Kept:      !view.Settings.ReadOnce && !view.PlanOnly && !HasExternalOutput(view.EncodedSpec),
 
 		Bookmark:           jobBookmarkToProto(view.Job),
@@ -68,7 +68,7 @@ func JobToProto(view placement.JobView, id string) *pb.Job {
 		j.Ended = TimeToProto(view.EndedAt.Add(view.ClockSkew))
 		j.Expires = TimeToProto(view.ExpiresAt.Add(view.ClockSkew))
 	}
-	if view.IsRetainedForBookmark() || view.IsStreamAwaitingRetry() {
+	if view.RetainsIncrementalDeadLetters() || view.IsStreamAwaitingRetry() {
 		j.Expires = nil
 	}
 
@@ -78,7 +78,7 @@ func JobToProto(view placement.JobView, id string) *pb.Job {
 	if view.Failure != nil && j.State == pb.JobState_JOB_STATE_FAILED {
 		j.Failure = jobFailureToProto(view.Failure)
 		j.FailureClass = publicOutcomeClass(view.Failure.Class)
-		if view.LostOnlyAttempt() {
+		if view.FailedByLosingOnlyAttempt() {
 			j.Failure.Notes = append(j.Failure.Notes, note.StartedOnce.New("job", id))
 		}
 	}
@@ -106,7 +106,7 @@ func jobBookmarkToProto(j *state.Job) *pb.JobBookmark {
 		ReplacedCommits:   j.ReplacedCommitTags(),
 		NeedsConfirmation: j.ResultStageIndex() > 0 && !bookmark.Committed,
 		LeavesInput:       j.HasSkippedInput(),
-		KeepsJob:          j.IsRetainedForBookmark() && j.CanRetryDeadLetters(),
+		KeepsJob:          j.RetainsIncrementalDeadLetters() && j.CanRetryDeadLetters(),
 	}
 }
 
@@ -128,10 +128,10 @@ func jobStatsToProto(job placement.JobView) *pb.JobStats {
 		Stream:         s.StreamStatus,
 		Items:          &pb.Items{Unit: s.Items.Unit, Done: s.Items.Done, Total: s.Items.Total},
 		Slow:           RunningBatchesToProto(job.Plan, job.SlowLeases),
-		Reasons:        job.SlowReasons,
+		Reasons:        job.SlownessReasons,
 		Programs:       job.RunningPrograms,
-		Retrying:       protocol.Clip(s.RetryingError, maxRetryMessageBytes),
-		Skipped:        firstSkippedRecords(slices.Concat(job.SkippedRecordReports, job.FailedRecordReports)),
+		Retrying:       protocol.Clip(s.RetriedBatchError, maxRetryMessageBytes),
+		Skipped:        firstSkippedRecords(slices.Concat(job.UnreadableRecordReports, job.FailedRecordReports)),
 		SlotTime:       s.SlotTime.Proto(),
 	}
 

@@ -16,20 +16,20 @@ const positionsPerRound = 1000
 // only the current round. The remaining time is unknown if an `until` condition can end the iteration early.
 func statsAcrossRounds(job placement.JobView) placement.JobStats {
 	s := job.Stats
-	step := nextRepeatStep(job)
+	step := pendingIterationStep(job)
 	if s.WorkTotal == 0 || step == nil {
 		return s
 	}
 
 	currentRoundShare := float64(s.WorkDone) / float64(s.WorkTotal)
-	roundsDone := float64(job.CurrentRound(step)-1) + currentRoundShare
+	roundsDone := float64(job.CurrentIterationRound(step)-1) + currentRoundShare
 	// Subtract 1, because the last step of the round has not run yet.
 	s.WorkDone = max(roundsToPositions(roundsDone)-1, 0)
 	s.WorkTotal = roundsToPositions(float64(step.GetMaxRounds()))
 
 	s.TimeLeft = -1 // unknown
 	if s.WorkDone > 0 && !step.GetUntil() {
-		s.TimeLeft = s.EstimateTimeForWork(float64(s.WorkTotal-s.WorkDone) / float64(s.WorkDone))
+		s.TimeLeft = s.ExtrapolateRunTime(float64(s.WorkTotal-s.WorkDone) / float64(s.WorkDone))
 	}
 	return s
 }
@@ -38,8 +38,8 @@ func roundsToPositions(rounds float64) model.Position {
 	return model.Position(rounds * positionsPerRound)
 }
 
-// nextRepeatStep returns the step that ends a job's current or next round, or nil.
-func nextRepeatStep(job placement.JobView) *workpb.RepeatStep {
+// pendingIterationStep returns the step that ends a job's current or next round, or nil.
+func pendingIterationStep(job placement.JobView) *workpb.RepeatStep {
 	for n := 1; n < len(job.Stages); n++ {
 		if step := model.RepeatStep(job.StagePlan(n)); step != nil && !job.Stages[n].IsComplete() {
 			return step

@@ -88,7 +88,7 @@ func HashRequest(request proto.Message) uint64 {
 const maxRetainedUnorderedBytes = 256 << 20
 
 // BuildJobRevision converts a job's changed spec and uploads to the form that the ledger stores. If the spec is too
-// large for the ledger, the second result holds the fields that ExtractSpecOverflow has removed.
+// large for the ledger, the second result holds the fields that ExtractLargeSpecFields has removed.
 func BuildJobRevision(old *facts.JobSettings, spec *pb.JobSpec, files []*pb.Upload) (r *facts.JobRevision, overflow []byte) {
 	s := model.ShallowCopy(old)
 	revised := SettingsFromSpec(spec)
@@ -106,7 +106,7 @@ func BuildJobRevision(old *facts.JobSettings, spec *pb.JobSpec, files []*pb.Uplo
 	s.NoAsyncFunctions = false
 
 	e := ledger.JobSubmitted{Settings: s, Spec: model.MustMarshal(spec), Uploads: encodeUploads(files)}
-	overflow = ExtractSpecOverflow(&e, &pb.SubmitJobRequest{Spec: spec, Uploads: files})
+	overflow = ExtractLargeSpecFields(&e, &pb.SubmitJobRequest{Spec: spec, Uploads: files})
 	return &facts.JobRevision{Settings: s, Spec: e.Spec, Uploads: e.Uploads, Retries: spec.Retries}, overflow
 }
 

@@ -19,13 +19,13 @@ import (
 // must stay small, so the large fields of a large spec are moved to a separate object in the store, its overflow.
 
 // MaxInlineSpecBytes is the maximum size of a spec, including its list of uploads, that the ledger keeps in its own
-// state. See ExtractSpecOverflow for larger specs.
+// state. See ExtractLargeSpecFields for larger specs.
 const MaxInlineSpecBytes = 64 << 10
 
-// ExtractSpecOverflow removes the large fields from a submission event if its spec is too large for the ledger. It
+// ExtractLargeSpecFields removes the large fields from a submission event if its spec is too large for the ledger. It
 // returns these fields as an encoded JobContext, or nil if the spec is small enough. The coordinator itself needs none
 // of these fields, except for the uploads.
-func ExtractSpecOverflow(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
+func ExtractLargeSpecFields(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
 	if len(e.Spec)+len(e.Uploads) <= MaxInlineSpecBytes {
 		return nil
 	}

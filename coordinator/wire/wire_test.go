@@ -92,7 +92,7 @@ func validPlan() *workpb.Plan {
 	}
 }
 
-func TestJobRevision_ClearsPlainFunctions(t *testing.T) {
+func TestJobRevision_ResetsNoAsyncFunctionsFlag(t *testing.T) {
 	spec := &pb.JobSpec{Source: &pb.Source{}}
 	submitted := BuildSubmittedEvent(&pb.SubmitJobRequest{Spec: spec}, &workpb.ClientOptions{NoAsyncFunctions: true}, "ann").Settings
 	if revised, _ := BuildJobRevision(submitted, spec, nil); !submitted.NoAsyncFunctions || revised.Settings.NoAsyncFunctions {
@@ -100,7 +100,7 @@ func TestJobRevision_ClearsPlainFunctions(t *testing.T) {
 	}
 }
 
-func TestSessionRequest_OrdersHeartbeatDrainOutcomesCredit(t *testing.T) {
+func TestSessionRequest_YieldsEventsInFixedOrder(t *testing.T) {
 	events := EventsFromSessionRequest("w", 3, &workpb.SessionRequest{
 		Credit:     &workpb.Credit{Leases: 2, MaxPrefetchDuration: durationpb.New(time.Second)},
 		Outcomes:   []*workpb.Outcome{{Class: 99}, {Class: pb.OutcomeClass_OUTCOME_CLASS_DONE}},
@@ -180,7 +180,7 @@ func TestJobView_SetsFailureOnlyInFailedState(t *testing.T) {
 func TestJobView_ConvertsNameFailureAndStats(t *testing.T) {
 	skips := &pb.Failure{BadRecords: make([]*pb.BadRecord, 15)}
 	v := newJobView(func(j *state.Job) {
-		j.Phase, j.SkippedRecordReports = state.PhaseFailed, []*pb.Failure{skips, skips}
+		j.Phase, j.UnreadableRecordReports = state.PhaseFailed, []*pb.Failure{skips, skips}
 		j.Failure = &facts.JobFailure{Class: model.ClassExpired, Reason: "a batch failed 4 times", Detail: &pb.Failure{Message: "no such file", ExitStatus: -1}}
 	})
 	v.Stats = placement.JobStats{FinishedBatches: 4, MeanBatchRecords: 100, MeanBatchTime: 2 * time.Second, Elapsed: 20 * time.Second, TimeLeft: -1}
@@ -273,7 +273,7 @@ func TestSanitizeOutcome_MergeKeepsOneOutputAndNoPlan(t *testing.T) {
 	}
 }
 
-func TestSanitizeOutcome_RejectsStopOutsideBatch(t *testing.T) {
+func TestSanitizeOutcome_RejectsStopPositionOutsideBatch(t *testing.T) {
 	failed := &pb.Failure{Message: "no"}
 	for stop, valid := range map[*workpb.EarlyStop]bool{
 		{Position: 11}: true, {Position: 10}: false, {Position: 20}: false, {Position: -1}: false,
@@ -290,7 +290,7 @@ func TestSanitizeOutcome_RejectsStopOutsideBatch(t *testing.T) {
 	}
 }
 
-func TestSanitizeOutcome_ClampsPartialTimesToElapsed(t *testing.T) {
+func TestSanitizeOutcome_NoPhaseDurationExceedsElapsedTime(t *testing.T) {
 	o := &workpb.Outcome{Elapsed: durationpb.New(time.Second), LoadTime: durationpb.New(-time.Hour), SeekTime: durationpb.New(time.Hour)}
 	if sanitizeOutcome(o, "w"); o.LoadTime.AsDuration() != 0 || o.SeekTime.AsDuration() != time.Second {
 		t.Errorf("got %v, want no loading and a second of seeking", o)

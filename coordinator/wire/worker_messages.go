@@ -35,24 +35,24 @@ func BuildAttachedEvent(a *workpb.Attach) ledger.WorkerAttached {
 	}
 
 	return ledger.WorkerAttached{Leases: a.GetLeases(), Outcomes: a.GetOutcomes(), Hello: workers.Hello{
-		ID:                 model.WorkerID(a.GetWorker()),
-		Session:            model.SessionID(a.GetSession()),
-		Incarnation:        a.GetIncarnation(),
-		Slots:              int(a.GetSlots()),
-		Cores:              int(a.GetCores()),
-		GPUs:               int(a.GetGpus()),
-		MemoryBytes:        a.GetMemoryBytes(),
-		Labels:             a.GetLabels(),
-		Processors:         a.GetProcessors(),
-		Host:               a.GetHost(),
-		Zone:               a.GetZone(),
-		AllocationTimeLeft: timeLeft,
-		SupervisorID:       a.GetSupervisorId(),
-		ExchangeAddress:    normalizeIPAddress(a.GetExchangeAddress()),
+		ID:                model.WorkerID(a.GetWorker()),
+		Session:           model.SessionID(a.GetSession()),
+		Incarnation:       a.GetIncarnation(),
+		Slots:             int(a.GetSlots()),
+		Cores:             int(a.GetCores()),
+		GPUs:              int(a.GetGpus()),
+		MemoryBytes:       a.GetMemoryBytes(),
+		Labels:            a.GetLabels(),
+		Processors:        a.GetProcessors(),
+		Host:              a.GetHost(),
+		Zone:              a.GetZone(),
+		TimeUntilShutdown: timeLeft,
+		SupervisorID:      a.GetSupervisorId(),
+		ExchangeAddress:   normalizeIPAddress(a.GetExchangeAddress()),
 		LastCrash: workers.CrashReport{
-			Count:         crash.GetCount(),
-			Reason:        protocol.Clip(crash.GetReason(), maxCrashReasonBytes),
-			WasDeliberate: crash.GetWasDeliberate(),
+			Count:             crash.GetCount(),
+			Reason:            protocol.Clip(crash.GetReason(), maxCrashReasonBytes),
+			WasDeliberateExit: crash.GetWasDeliberate(),
 		},
 	}}
 }
@@ -135,7 +135,7 @@ func sanitizeProgress(p *workpb.Progress) *workpb.Progress {
 		CurrentCall:  protocol.ClipItem(p.CurrentCall),
 		Programs:     protocol.ClipPrograms(p.Programs),
 		ReturnedFrom: p.ReturnedFrom,
-		LinkWait:     sanitizeLinkWait(p.LinkWait, maxAllocationTimeLeft),
+		NetworkWait:  sanitizeNetworkWait(p.NetworkWait, maxAllocationTimeLeft),
 	}
 }
 
@@ -148,12 +148,12 @@ func clampDuration(d *durationpb.Duration, limit time.Duration) *durationpb.Dura
 	return durationpb.New(min(max(d.AsDuration(), 0), limit))
 }
 
-// sanitizeLinkWait clamps the reported wait for a network link to the attempt's total time. It returns nil for nil.
-func sanitizeLinkWait(wait *workpb.LinkWait, limit time.Duration) *workpb.LinkWait {
+// sanitizeNetworkWait clamps the reported wait for a network link to the attempt's total time. It returns nil for nil.
+func sanitizeNetworkWait(wait *workpb.NetworkWait, limit time.Duration) *workpb.NetworkWait {
 	if wait == nil {
 		return nil
 	}
-	sanitized := &workpb.LinkWait{Time: clampDuration(wait.Time, limit), Link: knownEnumOrZero(wait.Link)}
+	sanitized := &workpb.NetworkWait{Time: clampDuration(wait.Time, limit), Link: knownEnumOrZero(wait.Link)}
 	if wait.ShuffleServer != "" {
 		sanitized.ShuffleServer = protocol.Clip(wait.ShuffleServer, protocol.MaxProgressBytes)
 		sanitized.ShuffleServerTime = clampDuration(wait.ShuffleServerTime, sanitized.Time.AsDuration())

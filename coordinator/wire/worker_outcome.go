@@ -51,7 +51,7 @@ func sanitizeOutcome(o *workpb.Outcome, worker model.WorkerID) {
 		return
 	}
 
-	if err := sanitizeResults(o, worker); err != nil {
+	if err := sanitizeAttemptOutputs(o, worker); err != nil {
 		rejectOutcome(o, model.ClassRetryable, err)
 		return
 	}
@@ -72,7 +72,7 @@ func sanitizeMeasurements(o *workpb.Outcome) {
 	elapsed := o.Elapsed.AsDuration()
 	o.LoadTime = clampDuration(o.LoadTime, elapsed)
 	o.RateWait = clampDuration(o.RateWait, elapsed)
-	o.LinkWait = sanitizeLinkWait(o.LinkWait, elapsed)
+	o.NetworkWait = sanitizeNetworkWait(o.NetworkWait, elapsed)
 	elapsedAfterLoad := elapsed - o.LoadTime.AsDuration()
 	o.RetryTime = clampDuration(o.RetryTime, elapsedAfterLoad)
 	o.SeekTime = clampDuration(o.SeekTime, elapsedAfterLoad)
@@ -91,8 +91,8 @@ func sanitizeMeasurements(o *workpb.Outcome) {
 	}
 }
 
-// sanitizeResults validates what a successful attempt has produced: its output, its dead letters and any early stop.
-func sanitizeResults(o *workpb.Outcome, worker model.WorkerID) (err error) {
+// sanitizeAttemptOutputs validates what a successful attempt has produced: its output, its dead letters and any early stop.
+func sanitizeAttemptOutputs(o *workpb.Outcome, worker model.WorkerID) (err error) {
 	// Read the shuffle servers first, because sanitizeOutput drops them.
 	producer, partner := o.Output.GetShuffleServer(), o.Output.GetPartner()
 	o.Output, err = sanitizeOutput(o.Output, o.Range, o.Fence)
@@ -113,7 +113,7 @@ func sanitizeResults(o *workpb.Outcome, worker model.WorkerID) (err error) {
 		}
 	}
 	if o.EarlyStop != nil {
-		return sanitizeEarlyStop(o)
+		return sanitizeBatchStopPosition(o)
 	}
 	return nil
 }
@@ -121,12 +121,12 @@ func sanitizeResults(o *workpb.Outcome, worker model.WorkerID) (err error) {
 // maxPostponedRetryDelay limits the pause before a postponed retry.
 const maxPostponedRetryDelay = time.Minute
 
-// sanitizeEarlyStop validates the position at which a batch has stopped early. It returns an error if that position
+// sanitizeBatchStopPosition validates the position at which a batch has stopped early. It returns an error if that position
 // lies outside the batch, or if the batch has made no progress.
-func sanitizeEarlyStop(o *workpb.Outcome) error {
+func sanitizeBatchStopPosition(o *workpb.Outcome) error {
 	s := o.EarlyStop
 	from := o.Range.GetFrom()
-	to := model.RetainedRange(o.Range, o.ReturnedFrom).GetTo()
+	to := model.RangeKeptByWorker(o.Range, o.ReturnedFrom).GetTo()
 	if p := s.PostponedRetry; p != nil {
 		s.PostponedRetry = &workpb.PostponedRetry{Number: p.Number, Backoff: clampDuration(p.Backoff, maxPostponedRetryDelay)}
 	}

@@ -31,11 +31,11 @@ func WorkerToProto(view placement.WorkerView, skew model.Duration) *pb.Worker {
 		Incarnation:  view.Incarnation,
 		Attached:     timestampOrNil(view.AttachedAt, skew),
 		Heard:        timestampOrNil(view.LastMessageAt, skew),
-		Until:        timestampOrNil(view.AllocationEndsAt, skew),
+		Until:        timestampOrNil(view.ScheduledShutdownAt, skew),
 		Died:         timestampOrNil(view.DiedAt, skew),
 		Done:         view.FinishedBatches,
 		Failed:       view.FailedAttempts,
-		ExcludedJobs: uint32(view.ExcludedJobCount),
+		ExcludedJobs: uint32(view.JobsExcludingHostCount),
 		Crashes:      view.LastCrash.Count,
 	}
 	if view.IsAttached {

@@ -41,23 +41,23 @@ import (
 // Agent is a worker. Its state changes only inside functions that are passed to runLocked.
 type Agent struct {
 	config         Config
-	log            *slog.Logger
+	logger         *slog.Logger
 	sessionMachine *session.Machine // nil before Run
 	startedAt      time.Time        // time 0 of the session machine
 
-	mu              sync.Mutex         // held by runLocked
-	postedBeforeRun []func()           // the functions that runLocked has deferred until Run
-	ctx             context.Context    // is cancelled when Run ends; nil before Run
-	cancelRun       context.CancelFunc // ends ctx
-	wakeTimer       *time.Timer        // carries out session.ScheduleWake
-	goroutines      sync.WaitGroup     // the goroutines that shutDown waits for
-	exitErr         error              // why the worker gave up; nil if it left after a drain
+	mu                    sync.Mutex         // held by runLocked
+	funcsDeferredUntilRun []func()           // the functions that runLocked has deferred until Run
+	ctx                   context.Context    // is cancelled when Run ends; nil before Run
+	cancelRun             context.CancelFunc // ends ctx
+	wakeTimer             *time.Timer        // carries out session.ScheduleWake
+	goroutines            sync.WaitGroup     // the goroutines that shutDown waits for
+	exitErr               error              // why the worker gave up; nil if it left after a drain
 
 	drainCtx     context.Context // ends when a drain begins
 	markDraining context.CancelFunc
-	// drainSignalCtx ends when Drain is called. Unlike drainCtx, it doesn't end when the coordinator orders a drain.
-	drainSignalCtx     context.Context
-	markDrainSignalled context.CancelFunc
+	// localDrainCtx ends when Drain is called. Unlike drainCtx, it doesn't end when the coordinator orders a drain.
+	localDrainCtx  context.Context
+	markLocalDrain context.CancelFunc
 	// interrupted is Config.Interrupted or its default; nil before Run.
 	interrupted <-chan struct{}
 
@@ -73,37 +73,37 @@ type Agent struct {
 	processPool      *processPool
 	pythonEnvsByName map[string]python.Environment
 
-	link            *sessionLink         // nil before the first connection
-	attachedLogName []byte               // the log of the last attached session; nil before the first
-	lastDisconnect  disconnectInfo       // why the last session ended
-	jobsByNumber    map[uint64]*jobState // the jobs that the coordinator has sent
-	attemptsByFence map[session.Fence]*activeAttempt
-	slotQueue       chan *activeAttempt // passes attempts to the goroutines that run them
-	pendingCleanups []*jobCleanup       // the unfinished cleanups of jobs that have ended or stopped
+	sessionConn            *sessionConn         // nil before the first connection
+	lastCoordinatorLogName []byte               // the log of the last attached session; nil before the first
+	lastDisconnect         disconnectInfo       // why the last session ended
+	jobsByNumber           map[uint64]*jobState // the jobs that the coordinator has sent
+	attemptsByFence        map[session.Fence]*activeAttempt
+	slotQueue              chan *activeAttempt // passes attempts to the goroutines that run them
+	pendingCleanups        []*jobCleanup       // the unfinished cleanups of jobs that have ended or stopped
 
 	resourceUsage     resourceUsage
 	busySlotCount     atomic.Int64 // the number of slots that are running an attempt
 	failureLog        failureLog
-	privateStoreCheck privateStoreCheck
-	// verifiedContextsByJob maps each job number to a list of verifiedContext, with the latest first.
+	storePrivacyCheck storePrivacyCheck
+	// verifiedContextsByJob maps each job number to a list of verifiedJobContext, with the latest first.
 	verifiedContextsByJob sync.Map
 }
 
 type activeAttempt struct {
-	lease            *workpb.Lease
-	job              *workpb.JobContext
-	progress         attempt.ProgressTracker
-	ctx              context.Context
-	cancel           context.CancelCauseFunc
-	blockingCleanups []*jobCleanup // cleanups that the attempt waits for
+	lease           *workpb.Lease
+	job             *workpb.JobContext
+	progress        attempt.ProgressTracker
+	ctx             context.Context
+	cancel          context.CancelCauseFunc
+	cleanupsToAwait []*jobCleanup // cleanups that the attempt waits for
 
-	// runnerCtx is ctx with the lease's timeout added. It is set only while the runner runs the attempt.
-	runnerCtx    atomic.Pointer[context.Context]
-	stopDeadline time.Time // once the attempt is cancelled, its deadline for returning; see pollForStuckAttempt
+	// leaseTimeoutCtx is ctx with the lease's timeout added. It is set only while the runner runs the attempt.
+	leaseTimeoutCtx    atomic.Pointer[context.Context]
+	stuckAfterCancelAt time.Time // once the attempt is cancelled, its deadline for returning; see pollForStuckAttempt
 
-	// executorConns is used if the attempt runs a stream's driver. It passes the driver the connections from executors
-	// on this worker. prepareLocalDriver creates the channel.
-	executorConns chan io.ReadWriteCloser
+	// streamExecutorConns is used if the attempt runs a stream's driver. It passes the driver the connections from executors
+	// on this worker. prepareLocalStreamDriver creates the channel.
+	streamExecutorConns chan io.ReadWriteCloser
 }
 
 // New makes a worker and its temporary folder, and removes the folders of crashed workers. Nothing runs yet.
@@ -126,7 +126,7 @@ func New(config Config) (*Agent, error) {
 	}
 	a := &Agent{
 		config:          config,
-		log:             config.Logger.With("worker", config.Name),
+		logger:          config.Logger.With("worker", config.Name),
 		tempFolder:      folder,
 		store:           config.Store,
 		jobsByNumber:    map[uint64]*jobState{},
@@ -134,7 +134,7 @@ func New(config Config) (*Agent, error) {
 		slotQueue:       make(chan *activeAttempt, config.Slots),
 	}
 	a.drainCtx, a.markDraining = context.WithCancel(context.Background())
-	a.drainSignalCtx, a.markDrainSignalled = context.WithCancel(context.Background())
+	a.localDrainCtx, a.markLocalDrain = context.WithCancel(context.Background())
 
 	if a.store == nil {
 		a.storeRouter = a.newStoreRouter()
@@ -153,9 +153,9 @@ func New(config Config) (*Agent, error) {
 // batches may continue for the given time; 0 means the default. If a running batch's program fails meanwhile, that
 // batch goes back too.
 func (a *Agent) Drain(gracePeriod time.Duration) {
-	a.log.Info("worker drains")
+	a.logger.Info("worker drains")
 	a.runLocked(func() { a.stepSession(session.DrainRequested{GracePeriod: gracePeriod}) })
-	a.markDrainSignalled()
+	a.markLocalDrain()
 }
 
 // BusySlots returns how many slots are running an attempt.
@@ -189,7 +189,7 @@ func (a *Agent) Run(parent context.Context) error {
 	defer a.wakeTimer.Stop()
 	a.goroutines.Go(a.migrateOutputsBeforeExit)
 	a.goroutines.Go(func() { a.sandbox.RefreshEtc(a.ctx) })
-	for _, fn := range a.postedBeforeRun {
+	for _, fn := range a.funcsDeferredUntilRun {
 		fn()
 	}
 	a.mu.Unlock()
@@ -206,7 +206,7 @@ func (a *Agent) Run(parent context.Context) error {
 func (a *Agent) shutDown() error {
 	// Close the logs first, while the store is still connected.
 	a.runner.JobLogs.Close()
-	a.closeLink()
+	a.closeSessionConn()
 	close(a.slotQueue)
 	// End the processes of all jobs now, so that the waits below overlap.
 	a.processPool.EndIdleProcesses()
@@ -226,10 +226,10 @@ func (a *Agent) runLocked(fn func()) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.ctx == nil {
-		a.postedBeforeRun = append(a.postedBeforeRun, fn)
+		a.funcsDeferredUntilRun = append(a.funcsDeferredUntilRun, fn)
 	} else if a.ctx.Err() == nil {
 		fn()
-		a.link.flush()
+		a.sessionConn.flush()
 	}
 }
 
@@ -240,7 +240,7 @@ func (a *Agent) stepSession(event session.Event) {
 	}
 
 	if a.storeRouter != nil && !a.sessionMachine.IsAttached() {
-		a.storeRouter.dataLink.Detach()
+		a.storeRouter.coordinatorDataConn.Detach()
 	}
 	if a.sessionMachine.IsDraining() {
 		a.markDraining()
@@ -252,10 +252,10 @@ func (a *Agent) sessionTime() session.Time { return session.Time(awake.Since(a.s
 
 func (a *Agent) executeOrder(order session.Order) {
 	switch order := order.(type) {
-	case session.OpenLink:
-		a.openLink(order.Session)
-	case session.SendMessage:
-		a.queueMessage(order.Message)
+	case session.OpenConnection:
+		a.openSessionConn(order.Session)
+	case session.SendRequest:
+		a.queueMessage(order.Request)
 	case session.SendHeartbeat:
 		a.queueHeartbeat(order)
 	case session.StartLease:
@@ -267,7 +267,7 @@ func (a *Agent) executeOrder(order session.Order) {
 	case session.ExitAfterDrain:
 		a.recordExitReason(order.Reason)
 		a.cancelRun()
-	case session.ExitAfterRefusal:
+	case session.ExitAfterAttachRefused:
 		a.exitErr = a.lastDisconnect.err
 		a.cancelRun()
 	case session.ScheduleWake:
@@ -293,6 +293,6 @@ func (a *Agent) recordExitReason(reason session.ExitReason) {
 		}
 		a.exitErr = fmt.Errorf("%w within %v (%s)", ErrNoCoordinator, a.config.IdleTimeout, last)
 	default:
-		a.log.Info("worker leaves: "+string(reason), "unacknowledged", a.sessionMachine.UnackedOutcomeCount())
+		a.logger.Info("worker leaves: "+string(reason), "unacknowledged", a.sessionMachine.UnackedOutcomeCount())
 	}
 }

@@ -228,7 +228,7 @@ func TestLease_RunsFromGrantToAcknowledgement(t *testing.T) {
 	}
 }
 
-func TestJobCleanup_ConfirmsFlushedLog(t *testing.T) {
+func TestJobCleanup_ReportsJobLogFlushed(t *testing.T) {
 	for script, want := range map[string]int{"cat": 0, "cat; echo last >&2": 1} {
 		b, h := startWorker(t)
 		defer h.stop()
@@ -292,7 +292,7 @@ func TestSession_ReattachReportsLeasesAndOutcomes(t *testing.T) {
 
 // A worker leaves its leader as soon as it learns of a later term, because a frozen leader can't report that it
 // was deposed.
-func TestSession_ReconnectsOnLaterTerm(t *testing.T) {
+func TestSession_ReconnectsWhenNewLeaderIsElected(t *testing.T) {
 	b, h := startWorker(t)
 	defer h.stop()
 	first := awaitRequest(t, b, matchAttach)

@@ -9,8 +9,8 @@ import (
 // AttachPolicy decides which coordinators a worker may attach to. In each method, remote is the remote address of the
 // session's connection. The methods must not block or call the agent.
 type AttachPolicy interface {
-	// RequiredLog returns the name of the log that the coordinator must lead, or nil if any log is acceptable.
-	RequiredLog(remote string) []byte
+	// ExpectedLogName returns the name of the log that the coordinator must lead, or nil if any log is acceptable.
+	ExpectedLogName(remote string) []byte
 	// RecordAttach records that the coordinator, which leads the given log, has accepted the worker.
 	RecordAttach(remote string, log []byte)
 	// RecordRedirect records that the coordinator has named another one as the leader.
@@ -20,7 +20,7 @@ type AttachPolicy interface {
 // attachToAnyPolicy is the AttachPolicy of a worker that accepts any coordinator.
 type attachToAnyPolicy struct{}
 
-func (attachToAnyPolicy) RequiredLog(string) []byte     { return nil }
+func (attachToAnyPolicy) ExpectedLogName(string) []byte { return nil }
 func (attachToAnyPolicy) RecordAttach(string, []byte)   {}
 func (attachToAnyPolicy) RecordRedirect(string, string) {}
 
@@ -28,7 +28,7 @@ func (attachToAnyPolicy) RecordRedirect(string, string) {}
 // of an earlier term of the same log, it disconnects, because that leader may not have noticed that it was deposed.
 func (a *Agent) NotifyLeaderElected(log []byte, term uint64) {
 	a.runLocked(func() {
-		if a.attachedLogName == nil || bytes.Equal(log, a.attachedLogName) {
+		if a.lastCoordinatorLogName == nil || bytes.Equal(log, a.lastCoordinatorLogName) {
 			a.stepSession(session.LeaderElected{Term: term})
 		}
 	})

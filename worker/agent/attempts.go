@@ -21,16 +21,16 @@ import (
 func (a *Agent) startAttempt(lease session.Lease) {
 	active := lease.Payload.(*activeAttempt)
 	active.ctx, active.cancel = context.WithCancelCause(a.ctx)
-	active.blockingCleanups = a.pendingCleanupsForJob(active.lease.GetRange().GetJob())
-	active.progress.OnUrgentProgress = func() { a.runLocked(func() { a.stepSession(session.ProgressMade{}) }) }
+	active.cleanupsToAwait = a.pendingCleanupsForJob(active.lease.GetRange().GetJob())
+	active.progress.RequestImmediateReport = func() { a.runLocked(func() { a.stepSession(session.UrgentProgressMade{}) }) }
 	active.progress.Shutdown = processor.Shutdown{
-		Begun:       a.drainSignalCtx.Done(),
+		Begun:       a.localDrainCtx.Done(),
 		HandBack:    func() { active.cancel(attempt.ErrDrained) },
 		Interrupted: a.interrupted,
 	}
 
 	a.attemptsByFence[lease.Fence] = active
-	if lease.IsSlotSharer {
+	if lease.SharesSlot {
 		a.goroutines.Go(func() { a.runAttempt(active) })
 		return
 	}
@@ -63,18 +63,18 @@ func (a *Agent) runSlotLoop() {
 func (a *Agent) runAttempt(active *activeAttempt) {
 	defer active.cancel(nil)
 	active.awaitCleanups(active.ctx)
-	a.processPool.EndStaleProcesses(active.ctx, active.job, time.Now())
+	a.processPool.EndOtherJobsIdleProcesses(active.ctx, active.job, time.Now())
 
 	ctx, stop := withLeaseTimeout(awake.WithHolds(active.ctx), active.lease)
 	defer stop()
 	ctx, endSpan := a.startLeaseSpan(ctx, active)
 
-	active.runnerCtx.Store(&ctx)
+	active.leaseTimeoutCtx.Store(&ctx)
 	if !active.lease.GetSharesSlot() {
 		a.busySlotCount.Add(1)
 	}
 	outcome := a.runner.Run(a.withQueryPlanningLimits(ctx, active), active.lease, active.job, &active.progress)
-	active.runnerCtx.Store(nil)
+	active.leaseTimeoutCtx.Store(nil)
 	if !active.lease.GetSharesSlot() {
 		a.busySlotCount.Add(-1)
 	}
@@ -122,7 +122,7 @@ func (a *Agent) discardRefusedOutputs(o session.Outcome) {
 			defer cancel()
 			a.shuffleServer.DropOutputs(object)
 			if err := a.store.Delete(ctx, object); err != nil {
-				a.log.Debug("an unused output could not be deleted", "object", object, "error", err)
+				a.logger.Debug("an unused output could not be deleted", "object", object, "error", err)
 			}
 		})
 	}

@@ -58,11 +58,11 @@ func (a *Agent) pollForStuckAttempt(now time.Time) (context.Context, *activeAtte
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, active := range a.attemptsByFence {
-		switch ctx := active.runnerCtx.Load(); {
+		switch ctx := active.leaseTimeoutCtx.Load(); {
 		case ctx == nil || (*ctx).Err() == nil: // not running, or not cancelled
-		case active.stopDeadline.IsZero():
-			active.stopDeadline = now.Add(attemptStopTimeout)
-		case !now.Before(active.stopDeadline):
+		case active.stuckAfterCancelAt.IsZero():
+			active.stuckAfterCancelAt = now.Add(attemptStopTimeout)
+		case !now.Before(active.stuckAfterCancelAt):
 			return *ctx, active
 		}
 	}

@@ -26,11 +26,11 @@ func TestLease_StuckAttemptRestartsWorker(t *testing.T) {
 			a := &Agent{config: Config{Supervisor: child}, runner: &attempt.Runner{}}
 			ctx, cancel := context.WithTimeoutCause(t.Context(), timeout, attempt.ErrTimeout)
 			r := &activeAttempt{lease: &workpb.Lease{Fence: &workpb.Fence{LeaseNumber: 7}}}
-			r.runnerCtx.Store(&ctx)
+			r.leaseTimeoutCtx.Store(&ctx)
 			a.attemptsByFence = map[session.Fence]*activeAttempt{{LeaseNumber: 7}: r}
 			go a.watchForStuckAttempts(t.Context().Done())
 			time.Sleep(runs) // in virtual time
-			r.runnerCtx.Store(nil)
+			r.leaseTimeoutCtx.Store(nil)
 			cancel()
 			time.Sleep(2 * attemptStopTimeout)
 			synctest.Wait()

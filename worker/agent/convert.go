@@ -12,8 +12,8 @@ import (
 // This file converts between protocol messages and the session machine's types. The machine treats a lease's Payload
 // and an outcome's Result as opaque; here they are always an *activeAttempt and a *workpb.Outcome.
 
-func (a *Agent) responseFromProto(msg *workpb.SessionResponse) session.Response {
-	response := session.Response{
+func (a *Agent) responseFromProto(msg *workpb.SessionResponse) session.CoordinatorResponse {
+	response := session.CoordinatorResponse{
 		Grants: mapSlice(msg.GetGrants(), a.leaseFromProto),
 		Acks: mapSlice(msg.GetAcks(), func(ack *workpb.OutcomeAck) session.OutcomeAck {
 			return session.OutcomeAck{Fence: fenceFromProto(ack.GetFence()), WasRefused: ack.GetRefusalReason() != ""}
@@ -27,7 +27,7 @@ func (a *Agent) responseFromProto(msg *workpb.SessionResponse) session.Response 
 	}
 	if attached := msg.GetAttached(); attached != nil {
 		response.Attached = &session.AttachResponse{
-			Term:              attached.GetTerm(),
+			LeaderTerm:        attached.GetTerm(),
 			LeaseDuration:     attached.GetLeaseDuration().AsDuration(),
 			HeartbeatInterval: attached.GetHeartbeatInterval().AsDuration(),
 			LeasesToKeep:      mapSlice(attached.GetLeasesToKeep(), fenceFromProto),
@@ -36,16 +36,16 @@ func (a *Agent) responseFromProto(msg *workpb.SessionResponse) session.Response 
 	return response
 }
 
-// leaseFromProto converts a grant. Grants must be converted in order of arrival, because expandGrant records each one
+// leaseFromProto converts a grant. Grants must be converted in order of arrival, because restoreOmittedGrantFields records each one
 // for the next to refer to.
 func (a *Agent) leaseFromProto(lease *workpb.Lease) session.Lease {
-	job := a.jobsByNumber[lease.GetRange().GetJob()].expandGrant(lease)
+	job := a.jobsByNumber[lease.GetRange().GetJob()].restoreOmittedGrantFields(lease)
 	return session.Lease{
-		Fence:        fenceFromProto(lease.GetFence()),
-		Slots:        int(lease.GetSlots()),
-		IsSlotSharer: lease.GetSharesSlot(),
-		IsStream:     job.GetSpec().GetFollow() != nil,
-		Payload:      &activeAttempt{lease: lease, job: job},
+		Fence:      fenceFromProto(lease.GetFence()),
+		Slots:      int(lease.GetSlots()),
+		SharesSlot: lease.GetSharesSlot(),
+		IsStream:   job.GetSpec().GetFollow() != nil,
+		Payload:    &activeAttempt{lease: lease, job: job},
 	}
 }
 
@@ -54,21 +54,21 @@ func fenceFromProto(f *workpb.Fence) session.Fence {
 }
 
 // queueMessage queues a message from the session machine to the coordinator.
-func (a *Agent) queueMessage(m session.Message) {
-	a.link.addToUnsentRequest(func(request *workpb.SessionRequest) {
+func (a *Agent) queueMessage(m session.WorkerRequest) {
+	a.sessionConn.addToUnsentRequest(func(request *workpb.SessionRequest) {
 		if m.Attach != nil {
 			request.Attach = a.addCrashReport(a.attachToProto(m.Attach))
-			request.Attach.RequiredLogName = a.link.requiredLog
+			request.Attach.ExpectedLogName = a.sessionConn.expectedLogName
 		}
-		if m.Credit > 0 {
+		if m.LeaseCredit > 0 {
 			if request.Credit == nil {
 				request.Credit = &workpb.Credit{MaxPrefetchDuration: durationpb.New(m.MaxPrefetchDuration)}
 			}
-			request.Credit.Leases += uint32(m.Credit)
+			request.Credit.Leases += uint32(m.LeaseCredit)
 		}
 		for _, o := range m.Outcomes {
 			request.Outcomes = append(request.Outcomes, outcomeToProto(o))
-			a.link.unsentOutcomeBytes += o.ResultBytes
+			a.sessionConn.unsentOutcomeBytes += o.ResultBytes
 		}
 		request.IsDraining = request.IsDraining || m.IsDraining
 	})
@@ -90,7 +90,7 @@ func (a *Agent) queueHeartbeat(order session.SendHeartbeat) {
 		}
 	}
 
-	a.link.addToUnsentRequest(func(request *workpb.SessionRequest) {
+	a.sessionConn.addToUnsentRequest(func(request *workpb.SessionRequest) {
 		if !order.IncludeProgress {
 			// If this heartbeat replaces an unsent one, take over that heartbeat's progress.
 			heartbeat.Progress = request.GetHeartbeat().GetProgress()
@@ -114,7 +114,7 @@ func (a *Agent) attachToProto(attach *session.AttachRequest) *workpb.Attach {
 		Processors:        a.supportedProcessors(),
 		DataRoots:         c.DataRoots.All(),
 		Jobs:              a.knownJobNumbers(),
-		ReadsPrivateStore: a.privateStoreCheck.isReadable.Load(),
+		ReadsPrivateStore: a.storePrivacyCheck.canReadPrivateStore.Load(),
 		TimeLeft:          timeLeft,
 		ExchangeAddress:   a.shuffleServer.AdvertisedAddress(),
 		Leases:            mapSlice(attach.Leases, heldLeaseToProto),
@@ -127,7 +127,7 @@ func heldLeaseToProto(held session.HeldLease) *workpb.HeldLease {
 		Fence: active.lease.GetFence(), Kind: active.lease.GetKind(), Range: active.lease.GetRange(), GpuMask: active.lease.GetGpuMask(),
 		Slots:        uint32(held.Lease.Slots),
 		HasStarted:   held.HasStarted,
-		SharesSlot:   held.Lease.IsSlotSharer,
+		SharesSlot:   held.Lease.SharesSlot,
 		ReturnedFrom: active.progress.ReturnedFromPosition(),
 	}
 }

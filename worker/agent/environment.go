@@ -83,7 +83,7 @@ func (a *Agent) withDefaultEnv(step processor.Step, job *workpb.JobContext, jobE
 	if !jobControlsZone && a.lacksTimeZoneFile(zone) {
 		// The note doesn't name the worker, because one note for each worker would crowd out the job's other notes.
 		s.warning = note.MissingTimeZone.New("zone", zone)
-		a.log.Info("the job's time zone has no file on this machine", "job", job.GetJobId(), "time_zone", zone)
+		a.logger.Info("the job's time zone has no file on this machine", "job", job.GetJobId(), "time_zone", zone)
 	}
 	return s
 }

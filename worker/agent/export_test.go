@@ -2,5 +2,5 @@ package agent
 
 import "time"
 
-// SetLinkClock replaces the clock by which transfers are given up. Call it before the worker attaches.
-func (a *Agent) SetLinkClock(now func() time.Time) { a.storeRouter.dataLink.Now = now }
+// SetDataConnClock replaces the clock by which transfers are given up. Call it before the worker attaches.
+func (a *Agent) SetDataConnClock(now func() time.Time) { a.storeRouter.coordinatorDataConn.Now = now }

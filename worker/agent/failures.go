@@ -53,7 +53,7 @@ func (a *Agent) recordFailedOutcome(outcome *workpb.Outcome) {
 	failures.lastMessage = protocol.Clip(failure.GetMessage(), maxLoggedFailureBytes)
 	if outcome.DiskFull && time.Since(failures.diskFullLoggedAt) >= logRepeatInterval {
 		failures.diskFullLoggedAt = time.Now()
-		a.log.Warn("a batch failed on a full disk: check --temp-dir", "temp", a.tempFolder.Path(), "error", failures.lastMessage)
+		a.logger.Warn("a batch failed on a full disk: check --temp-dir", "temp", a.tempFolder.Path(), "error", failures.lastMessage)
 	}
 }
 
@@ -64,5 +64,5 @@ func (a *Agent) logCoordinatorWarning(warning string) {
 	}
 	a.failureLog.mu.Lock()
 	defer a.failureLog.mu.Unlock()
-	a.log.Warn(warning, "last_failure", a.failureLog.lastMessage)
+	a.logger.Warn(warning, "last_failure", a.failureLog.lastMessage)
 }

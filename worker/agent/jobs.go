@@ -13,19 +13,19 @@ import (
 
 // jobState holds the data that the coordinator has sent about a job.
 type jobState struct {
-	unusedContexts    []*workpb.JobContext          // the contexts that wait for their first grant, in order of arrival
-	contextByStage    map[uint32]*workpb.JobContext // the context of each stage's latest grant in this session
-	contextByRetry    map[uint32]*workpb.JobContext // the context of each retry's latest grant, to remove that retry's files
-	lastGrantInputs   []*workpb.Output              // the inputs of the latest grant
-	lastGrantTables   []*workpb.OutputList
-	lastGrantOverflow *workpb.OverflowObject
-	permitsByStep     map[uint32]*ratePermits // the permits of each step that has a rate limit
+	contextsAwaitingGrant   []*workpb.JobContext          // the contexts that wait for their first grant, in order of arrival
+	contextByStage          map[uint32]*workpb.JobContext // the context of each stage's latest grant in this session
+	contextByRetry          map[uint32]*workpb.JobContext // the context of each retry's latest grant, to remove that retry's files
+	lastGrantInputs         []*workpb.Output              // the inputs of the latest grant
+	lastGrantSideTables     []*workpb.OutputList
+	lastGrantOverflowObject *workpb.OverflowObject
+	ratePermitsByStep       map[uint32]*ratePermits // the permits of each step that has a rate limit
 }
 
 // addJobContext stores a job's context, so that later grants can refer to it.
 func (a *Agent) addJobContext(c *workpb.JobContext) {
 	state := a.getOrCreateJob(c.GetJob())
-	state.unusedContexts = append(state.unusedContexts, c)
+	state.contextsAwaitingGrant = append(state.contextsAwaitingGrant, c)
 }
 
 // getOrCreateJob returns a job's state, and creates it if necessary. The coordinator later announces its end.
@@ -33,9 +33,9 @@ func (a *Agent) getOrCreateJob(job uint64) *jobState {
 	state := a.jobsByNumber[job]
 	if state == nil {
 		state = &jobState{
-			contextByStage: map[uint32]*workpb.JobContext{},
-			contextByRetry: map[uint32]*workpb.JobContext{},
-			permitsByStep:  map[uint32]*ratePermits{},
+			contextByStage:    map[uint32]*workpb.JobContext{},
+			contextByRetry:    map[uint32]*workpb.JobContext{},
+			ratePermitsByStep: map[uint32]*ratePermits{},
 		}
 		a.jobsByNumber[job] = state
 	}
@@ -45,29 +45,29 @@ func (a *Agent) getOrCreateJob(job uint64) *jobState {
 // forgetJobContexts drops the contexts of an earlier session. A new session sends each context again.
 func (a *Agent) forgetJobContexts() {
 	for _, state := range a.jobsByNumber {
-		state.unusedContexts = nil
+		state.contextsAwaitingGrant = nil
 		clear(state.contextByStage)
 	}
 }
 
-// expandGrant fills in the inputs that the coordinator has left out of a grant. It returns the grant's context, or
+// restoreOmittedGrantFields fills in the inputs that the coordinator has left out of a grant. It returns the grant's context, or
 // nil if that is unknown. A new context replaces the earlier context of the grant's stage.
-func (j *jobState) expandGrant(grant *workpb.Lease) *workpb.JobContext {
+func (j *jobState) restoreOmittedGrantFields(grant *workpb.Lease) *workpb.JobContext {
 	if j == nil {
 		return nil
 	}
 
 	if grant.GetReusesInputs() {
 		grant.Inputs = j.lastGrantInputs
-		grant.TableOutputs = j.lastGrantTables
-		grant.Overflow = j.lastGrantOverflow
+		grant.TableOutputs = j.lastGrantSideTables
+		grant.Overflow = j.lastGrantOverflowObject
 		grant.ReusesInputs = false
 	}
 	j.lastGrantInputs = grant.GetInputs()
-	j.lastGrantTables = grant.GetTableOutputs()
-	j.lastGrantOverflow = grant.GetOverflow()
+	j.lastGrantSideTables = grant.GetTableOutputs()
+	j.lastGrantOverflowObject = grant.GetOverflow()
 
-	found := j.takeContext(grant.GetContextDigest())
+	found := j.takeJobContextByDigest(grant.GetContextDigest())
 	if found != nil {
 		j.contextByStage[grant.GetRange().GetStage()] = found
 		j.contextByRetry[found.GetRetryNumber()] = found
@@ -75,17 +75,17 @@ func (j *jobState) expandGrant(grant *workpb.Lease) *workpb.JobContext {
 	return found
 }
 
-// takeContext returns the context with the given digest, or nil. It prefers a context that a stage already uses to one
-// from unusedContexts, because the coordinator sends a context only if no stage has it.
-func (j *jobState) takeContext(digest string) *workpb.JobContext {
+// takeJobContextByDigest returns the context with the given digest, or nil. It prefers a context that a stage already uses to one
+// from contextsAwaitingGrant, because the coordinator sends a context only if no stage has it.
+func (j *jobState) takeJobContextByDigest(digest string) *workpb.JobContext {
 	for _, c := range j.contextByStage {
 		if c.GetDigest() == digest {
 			return c
 		}
 	}
-	for i, c := range j.unusedContexts {
+	for i, c := range j.contextsAwaitingGrant {
 		if c.GetDigest() == digest {
-			j.unusedContexts = slices.Delete(j.unusedContexts, i, i+1)
+			j.contextsAwaitingGrant = slices.Delete(j.contextsAwaitingGrant, i, i+1)
 			return c
 		}
 	}

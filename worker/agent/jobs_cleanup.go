@@ -19,11 +19,11 @@ import (
 //  2. The cleanup runs.
 //  3. The attempts of the retry begin. Otherwise the cleanup could remove their files.
 type jobCleanup struct {
-	job              uint64
-	jobContexts      []*workpb.JobContext // identify the output files to remove; if nil, the files stay
-	blockingAttempts []*activeAttempt     // the attempts that must return first
-	hasStarted       bool
-	done             chan struct{} // closed when the cleanup has finished
+	job             uint64
+	jobContexts     []*workpb.JobContext // identify the output files to remove; if nil, the files stay
+	attemptsToAwait []*activeAttempt     // the attempts that must return first
+	hasStarted      bool
+	done            chan struct{} // closed when the cleanup has finished
 }
 
 // endJob forgets an ended job, and queues a cleanup that also removes its uncommitted output files.
@@ -37,11 +37,11 @@ func (a *Agent) endJob(job uint64) {
 
 // queueJobCleanup queues a cleanup that ends a job's programs and removes its uploaded files. Its outputs stay.
 func (a *Agent) queueJobCleanup(job uint64) *jobCleanup {
-	a.dropLocalOutputs(a.shuffleServer.StopAcceptingCopies(job))
+	a.dropLocalOutputs(a.shuffleServer.StopAcceptingPartnerCopies(job))
 	c := &jobCleanup{job: job, done: make(chan struct{})}
 	for _, active := range a.attemptsByFence {
 		if active.lease.GetRange().GetJob() == job {
-			c.blockingAttempts = append(c.blockingAttempts, active)
+			c.attemptsToAwait = append(c.attemptsToAwait, active)
 		}
 	}
 	a.pendingCleanups = append(a.pendingCleanups, c)
@@ -52,7 +52,7 @@ func (a *Agent) queueJobCleanup(job uint64) *jobCleanup {
 func (a *Agent) startReadyCleanups() {
 	a.pendingCleanups = slices.DeleteFunc(a.pendingCleanups, (*jobCleanup).isDone)
 	for _, c := range a.pendingCleanups {
-		if !c.hasStarted && !slices.ContainsFunc(c.blockingAttempts, a.isAttemptRunning) {
+		if !c.hasStarted && !slices.ContainsFunc(c.attemptsToAwait, a.isAttemptRunning) {
 			a.startCleanup(c)
 		}
 	}
@@ -84,7 +84,7 @@ func (a *Agent) startCleanup(c *jobCleanup) {
 		a.processPool.AwaitStepsClosed(c.job)
 		a.flushJobLog(c.job)
 		if err := errors.Join(closeErr, a.runner.CleanUpJob(c.job, c.jobContexts...)); err != nil {
-			a.log.Warn("files of a job could not be removed", "job", c.job, "error", err)
+			a.logger.Warn("files of a job could not be removed", "job", c.job, "error", err)
 		}
 	})
 }
@@ -96,7 +96,7 @@ func (a *Agent) flushJobLog(job uint64) {
 		wait()
 		a.runLocked(func() {
 			if a.sessionMachine.IsAttached() {
-				a.link.addToUnsentRequest(func(request *workpb.SessionRequest) {
+				a.sessionConn.addToUnsentRequest(func(request *workpb.SessionRequest) {
 					request.LogFlushedJobs = append(request.LogFlushedJobs, job)
 				})
 			}
@@ -116,7 +116,7 @@ func (a *Agent) pendingCleanupsForJob(job uint64) (list []*jobCleanup) {
 
 // awaitCleanups waits until the earlier runs of the attempt's job are cleaned up, or ctx ends.
 func (active *activeAttempt) awaitCleanups(ctx context.Context) {
-	for _, c := range active.blockingCleanups {
+	for _, c := range active.cleanupsToAwait {
 		select {
 		case <-c.done:
 		case <-ctx.Done():

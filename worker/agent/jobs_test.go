@@ -37,13 +37,13 @@ func TestJobState_KeepsOneContextPerStage(t *testing.T) {
 				a.addJobContext(&workpb.JobContext{Digest: digest, RetryNumber: uint32(strings.Count(digest, "R"))})
 			default:
 				grant := &workpb.Lease{ContextDigest: digest, Range: &pb.Range{Stage: uint32(1 + strings.Count(digest, "X"))}}
-				if got := a.jobsByNumber[0].expandGrant(grant).GetDigest(); got != digest {
+				if got := a.jobsByNumber[0].restoreOmittedGrantFields(grant).GetDigest(); got != digest {
 					t.Errorf("%s: a grant for %s gets the context %q", c.name, digest, got)
 				}
 			}
 		}
 		k := a.jobsByNumber[0]
-		if kept := joinSortedDigests(slices.AppendSeq(k.unusedContexts, maps.Values(k.contextByStage))); kept != c.kept {
+		if kept := joinSortedDigests(slices.AppendSeq(k.contextsAwaitingGrant, maps.Values(k.contextByStage))); kept != c.kept {
 			t.Errorf("%s: %s are kept, want %s", c.name, kept, c.kept)
 		}
 		a.endJob(0)
@@ -57,14 +57,14 @@ func joinSortedDigests(contexts []*workpb.JobContext) string {
 	return strings.Join(slices.Sorted(slices.Values(mapSlice(contexts, (*workpb.JobContext).GetDigest))), "")
 }
 
-func TestJobState_GrantReusesPreviousInputs(t *testing.T) {
+func TestJobState_RestoresInputsOmittedFromGrant(t *testing.T) {
 	k := &jobState{}
 	for _, object := range []string{"a", "b"} {
 		outputs := []*workpb.Output{{Object: object}}
-		k.expandGrant(&workpb.Lease{Inputs: outputs, TableOutputs: []*workpb.OutputList{{Outputs: outputs}}})
+		k.restoreOmittedGrantFields(&workpb.Lease{Inputs: outputs, TableOutputs: []*workpb.OutputList{{Outputs: outputs}}})
 		for range 2 {
 			grant := &workpb.Lease{ReusesInputs: true}
-			if k.expandGrant(grant); grant.GetInputs()[0].GetObject() != object || grant.GetTableOutputs()[0].GetOutputs()[0].GetObject() != object {
+			if k.restoreOmittedGrantFields(grant); grant.GetInputs()[0].GetObject() != object || grant.GetTableOutputs()[0].GetOutputs()[0].GetObject() != object {
 				t.Errorf("the grant after a grant that reads %s is %v", object, grant)
 			}
 		}

@@ -22,7 +22,7 @@ import (
 // planJob makes the plan of a job. The planner may try queries on samples of the input.
 func (a *Agent) planJob(ctx context.Context, job *workpb.JobContext, files *uploads.Files, slots int) (*workpb.Plan, error) {
 	deps := a.plannerDeps(files)
-	trial := a.runner.NewTrialAttempt(job)
+	trial := a.runner.NewPlannerTrialAttempt(job)
 	deps.SlotBytes = trial.MemoryBytes
 	if !a.config.IsSingleUser {
 		deps.FleetSlots = slots
@@ -41,7 +41,7 @@ func (a *Agent) planJob(ctx context.Context, job *workpb.JobContext, files *uplo
 	if err != nil {
 		return plan, err
 	}
-	if err := a.checkLocalMemory(job, plan); err != nil {
+	if err := a.checkPlanFitsLocalMemory(job, plan); err != nil {
 		return nil, err
 	}
 
@@ -52,9 +52,9 @@ func (a *Agent) planJob(ctx context.Context, job *workpb.JobContext, files *uplo
 	return plan, nil
 }
 
-// checkLocalMemory refuses the plan of a local run if the steps of a stage together declare more memory than the only
+// checkPlanFitsLocalMemory refuses the plan of a local run if the steps of a stage together declare more memory than the only
 // worker has. The job would otherwise wait for a larger worker.
-func (a *Agent) checkLocalMemory(job *workpb.JobContext, plan *workpb.Plan) error {
+func (a *Agent) checkPlanFitsLocalMemory(job *workpb.JobContext, plan *workpb.Plan) error {
 	if !a.config.IsSingleUser || a.config.SSHHostCount > 0 {
 		return nil
 	}

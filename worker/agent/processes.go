@@ -56,7 +56,7 @@ type pooledProcess struct {
 	evict         func()          // closes evicted, which shortens the process's time to exit; may be called repeatedly
 	evicted       <-chan struct{}
 
-	retainedUploads []uploadHold // see wrapToRetainUploads
+	retainedUploads []retainedJobUploads // see wrapToRetainUploads
 }
 
 func (p *pooledProcess) isIdle() bool { return p.runningBatchCount == 0 && !p.isExiting }
@@ -79,13 +79,13 @@ type pooledStep struct {
 	outOfMemoryAdvice  string // see processor.Attempt
 	// slotsPerProcess is how many slots one process occupies. If several steps of a lease keep a process running, they
 	// divide the slots for the lease's cores among them, but each occupies at least the slots for its own memory.
-	slotsPerProcess float64
-	sharesProcess   bool // one instance serves concurrent batches
-	newProcess      func(gpus []string) processor.Step
+	slotsPerProcess     float64
+	batchesShareProcess bool // one instance serves concurrent batches
+	newProcess          func(gpus []string) processor.Step
 
-	plannedStep     *workpb.Step
-	keepWarmDigest  string   // identifies the planned step; empty unless its processes may be kept
-	notKeptWarmNote *pb.Note // explains why the job's --keep-warm doesn't apply to this step; may be nil
+	plannedStep        *workpb.Step
+	processReuseDigest string   // identifies the planned step; empty unless its processes may be kept
+	notKeptWarmNote    *pb.Note // explains why the job's --keep-warm doesn't apply to this step; may be nil
 
 	exitWarningOnce sync.Once // a step warns about only one of its processes, because they usually fail alike
 
@@ -121,8 +121,8 @@ func (p *processPool) NewPooledStep(
 
 	isSharedInStream := s.isStream() && jobspec.SharesProcess(planned.GetPython())
 	hasNoSlot := s.slotsPerProcess == 0 && s.gpuShare == 0
-	s.sharesProcess = job.GetStage().GetCalls().GetShared() || isSharedInStream || hasNoSlot
-	s.keepWarmDigest, s.notKeptWarmNote = keepWarmDigest(job, planned)
+	s.batchesShareProcess = job.GetStage().GetCalls().GetShared() || isSharedInStream || hasNoSlot
+	s.processReuseDigest, s.notKeptWarmNote = processReuseDigest(job, planned)
 	return s
 }
 
@@ -143,7 +143,7 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 		}
 	}
 
-	if s.keepWarmDigest != "" {
+	if s.processReuseDigest != "" {
 		attempt.KeepWarm = true
 		attempt.Log = s.muteLogAfterClose(a.Log)
 	}
@@ -162,7 +162,7 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	}
 
 	err = process.Run(ctx, &attempt, in, out)
-	s.warnOfWrittenFiles(process, a)
+	s.warnOfWritesToUploadFolder(process, a)
 	if err != nil || a.Calls.Report().Failure != nil {
 		s.pool.forbidReuse(process)
 	}
@@ -181,7 +181,7 @@ func (s *pooledStep) Close() error {
 
 	s.startKeepWarmTimers()
 	p.evictBannedProcesses()
-	p.endIdleMatching(func(process *pooledProcess) bool { return process.owningStep == s && !process.isReusable() })
+	p.endIdleProcessesIf(func(process *pooledProcess) bool { return process.owningStep == s && !process.isReusable() })
 
 	isOwnAndExiting := func(process *pooledProcess) bool { return process.owningStep == s && process.isExiting }
 	for slices.ContainsFunc(p.processes, isOwnAndExiting) {

@@ -35,22 +35,22 @@ func (s *pooledStep) acquireProcess(ctx context.Context, a *processor.Attempt) (
 				return process, nil
 			}
 		}
-		if process := s.tryAdoptProcess(key, a); process != nil {
+		if process := s.tryReuseIdleProcess(key, a); process != nil {
 			return process, nil
 		}
 
 		victim, gpuFull := s.findEvictionVictim(a.LeasedGPUs)
 		switch {
 		case victim != nil:
-			victims = append(victims, p.endIdleMatching(func(process *pooledProcess) bool { return process == victim })...)
-		case gpuFull || p.containsAny(victims):
+			victims = append(victims, p.endIdleProcessesIf(func(process *pooledProcess) bool { return process == victim })...)
+		case gpuFull || p.containsAnyProcess(victims):
 			// Wait until the processes in the way have exited.
 			p.evictBlockingWarmProcesses(s.job, func(process *pooledProcess) bool {
 				holdsFullGPU := gpuFull && process.leasedGPUs&a.LeasedGPUs != 0
 				return holdsFullGPU || slices.Contains(victims, process)
 			})
 			release := awake.Hold(ctx)
-			p.awaitChange(ctx)
+			p.awaitProcessChange(ctx)
 			release()
 		default:
 			evicted := make(chan struct{})
@@ -70,7 +70,7 @@ func (s *pooledStep) canRunIn(process *pooledProcess, gpus needs.Devices) bool {
 	if process.owningStep != s || process.leasedGPUs != gpus {
 		return false
 	}
-	return process.isIdle() || s.sharesProcess && !process.isExiting
+	return process.isIdle() || s.batchesShareProcess && !process.isExiting
 }
 
 // findEvictionVictim returns an idle process that must end before the step can start a new process. It returns nil if
@@ -97,21 +97,21 @@ func (s *pooledStep) findEvictionVictim(gpus needs.Devices) (victim *pooledProce
 			freesCapacity = process.owningStep.gpuShare > 0 && process.leasedGPUs&fullGPUs != 0
 		case lacksSlots:
 			holdsSlot := process.owningStep.slotsPerProcess > 0 && !process.owningStep.isStream()
-			freesCapacity = holdsSlot && (process.hasOutlivedStep() || !s.runsTogetherWith(process, gpus))
+			freesCapacity = holdsSlot && (process.isKeptWarm() || !s.needsProcessConcurrently(process, gpus))
 		}
 		if !process.isIdle() || !freesCapacity {
 			continue
 		}
-		if victim == nil || s.prefersToKeep(victim) && !s.prefersToKeep(process) {
+		if victim == nil || s.shouldAvoidEvicting(victim) && !s.shouldAvoidEvicting(process) {
 			victim = process
 		}
 	}
 	return victim, used.Lacking(gpus, s.gpuShare) != 0
 }
 
-// runsTogetherWith reports whether a process is needed at the same time as the step. This is true if it serves the same
+// needsProcessConcurrently reports whether a process is needed at the same time as the step. This is true if it serves the same
 // leases, or belongs to another stage of the same pipeline.
-func (s *pooledStep) runsTogetherWith(process *pooledProcess, gpus needs.Devices) bool {
+func (s *pooledStep) needsProcessConcurrently(process *pooledProcess, gpus needs.Devices) bool {
 	if process.owningStep.job == s.job {
 		return process.leasedGPUs == gpus
 	}
@@ -119,9 +119,9 @@ func (s *pooledStep) runsTogetherWith(process *pooledProcess, gpus needs.Devices
 	return inPipeline && process.owningStep.job.GetJob() == s.job.GetJob()
 }
 
-// prefersToKeep reports whether the pool should prefer to keep an idle process, because it probably belongs to a
+// shouldAvoidEvicting reports whether the pool should prefer to keep an idle process, because it probably belongs to a
 // running lease.
-func (s *pooledStep) prefersToKeep(process *pooledProcess) bool {
+func (s *pooledStep) shouldAvoidEvicting(process *pooledProcess) bool {
 	return process.owningStep.job == s.job || process.owningStep.isStream()
 }
 
@@ -139,25 +139,25 @@ func (p *processPool) releaseProcess(process *pooledProcess) {
 // staleProcessIdleTime is how long a process must be idle before it is ended to free memory for another job.
 const staleProcessIdleTime = 30 * time.Second
 
-// EndStaleProcesses is called before a batch of the given job starts. It ends the processes of other jobs that have
+// EndOtherJobsIdleProcesses is called before a batch of the given job starts. It ends the processes of other jobs that have
 // been idle for staleProcessIdleTime, such as the processes of a paused job. It spares those that the job might reuse.
-func (p *processPool) EndStaleProcesses(ctx context.Context, job *workpb.JobContext, now time.Time) {
+func (p *processPool) EndOtherJobsIdleProcesses(ctx context.Context, job *workpb.JobContext, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	ended := p.endIdleMatching(func(process *pooledProcess) bool {
+	ended := p.endIdleProcessesIf(func(process *pooledProcess) bool {
 		stale := !process.owningStep.isStream() && now.Sub(process.lastUsedAt) > staleProcessIdleTime
-		return process.owningStep.job.GetJob() != job.GetJob() && stale && !process.mayBeAdoptedBy(job)
+		return process.owningStep.job.GetJob() != job.GetJob() && stale && !process.mayBeReusedBy(job)
 	})
 
 	p.evictBlockingWarmProcesses(job, func(process *pooledProcess) bool { return slices.Contains(ended, process) })
-	for p.containsAny(ended) && ctx.Err() == nil {
-		p.awaitChange(ctx)
+	for p.containsAnyProcess(ended) && ctx.Err() == nil {
+		p.awaitProcessChange(ctx)
 	}
 }
 
-// awaitChange waits until a process becomes idle or ends, or until ctx ends. The caller holds the mutex.
-func (p *processPool) awaitChange(ctx context.Context) {
+// awaitProcessChange waits until a process becomes idle or ends, or until ctx ends. The caller holds the mutex.
+func (p *processPool) awaitProcessChange(ctx context.Context) {
 	stop := context.AfterFunc(ctx, func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()

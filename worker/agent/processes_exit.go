@@ -14,9 +14,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// endIdleMatching begins to end all idle processes that match, and returns them. Each stays in the pool until it has
+// endIdleProcessesIf begins to end all idle processes that match, and returns them. Each stays in the pool until it has
 // exited. The caller holds the mutex.
-func (p *processPool) endIdleMatching(match func(*pooledProcess) bool) (ended []*pooledProcess) {
+func (p *processPool) endIdleProcessesIf(match func(*pooledProcess) bool) (ended []*pooledProcess) {
 	for _, process := range p.processes {
 		if process.isIdle() && match(process) {
 			process.isExiting = true
@@ -39,8 +39,8 @@ func (p *processPool) closeAndRemove(process *pooledProcess) {
 	p.processChanged.Broadcast()
 }
 
-// containsAny reports whether any of the given processes has yet to exit. The caller holds the mutex.
-func (p *processPool) containsAny(list []*pooledProcess) bool {
+// containsAnyProcess reports whether any of the given processes has yet to exit. The caller holds the mutex.
+func (p *processPool) containsAnyProcess(list []*pooledProcess) bool {
 	return slices.ContainsFunc(list, func(process *pooledProcess) bool { return slices.Contains(p.processes, process) })
 }
 
@@ -48,7 +48,7 @@ func (p *processPool) containsAny(list []*pooledProcess) bool {
 func (p *processPool) EndIdleProcesses() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.endIdleMatching(func(*pooledProcess) bool { return true })
+	p.endIdleProcessesIf(func(*pooledProcess) bool { return true })
 }
 
 // asyncCloseStep wraps a step that keeps processes, so that closing it doesn't block.
@@ -92,10 +92,10 @@ func (p *processPool) AwaitStepsClosed(job uint64) {
 func (a *Agent) warnOfProcessExit(job *workpb.JobContext, err error) {
 	switch {
 	case !errors.Is(err, command.ErrUncleanExit):
-		a.log.Warn("cleaning up after a program failed", "job", job.GetJobId(), "error", err)
+		a.logger.Warn("cleaning up after a program failed", "job", job.GetJobId(), "error", err)
 	case a.config.OnUncleanExit != nil:
 		a.config.OnUncleanExit(err)
 	default:
-		a.log.Warn("a program did not exit cleanly", "job", job.GetJobId(), "error", err)
+		a.logger.Warn("a program did not exit cleanly", "job", job.GetJobId(), "error", err)
 	}
 }

@@ -40,7 +40,7 @@ func (w *slowExitFixture) completeBothExits() {
 	synctest.Wait()
 }
 
-func TestProcessExit_WaitSuspendsBatchTimeout(t *testing.T) {
+func TestProcessExit_WaitDoesNotCountTowardBatchTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newSlowExitFixture(t)
 		ctx, stop := awake.WithTimeout(awake.WithHolds(t.Context()), time.Second, nil)
@@ -68,7 +68,7 @@ func TestProcessExit_DoesNotBlockCancelledBatch(t *testing.T) {
 		if err := other.Run(ctx, &processor.Attempt{}, processor.Input{}, nil); err == nil {
 			t.Error("the batch ran without a free slot")
 		}
-		w.pool.EndStaleProcesses(ctx, other.job, time.Now().Add(2*staleProcessIdleTime))
+		w.pool.EndOtherJobsIdleProcesses(ctx, other.job, time.Now().Add(2*staleProcessIdleTime))
 		w.completeBothExits()
 	})
 }

@@ -39,9 +39,9 @@ func keepWarmDuration(job *workpb.JobContext) time.Duration {
 	return job.GetSpec().GetKeepWarm().AsDuration()
 }
 
-// keepWarmDigest returns the digest of a step whose processes may be kept, and "" for any other step. If the job's
+// processReuseDigest returns the digest of a step whose processes may be kept, and "" for any other step. If the job's
 // files are what prevents keeping them, it also returns a note for the user.
-func keepWarmDigest(job *workpb.JobContext, planned *workpb.Step) (string, *pb.Note) {
+func processReuseDigest(job *workpb.JobContext, planned *workpb.Step) (string, *pb.Note) {
 	switch {
 	case keepWarmDuration(job) <= 0 || !needs.IsWarm(planned):
 		return "", nil
@@ -79,8 +79,8 @@ func withoutJobSettings(planned *workpb.Step) *workpb.Step {
 	return step
 }
 
-// uploadHold is a process's hold on the uploaded files of a job.
-type uploadHold struct {
+// retainedJobUploads is a process's hold on the uploaded files of a job.
+type retainedJobUploads struct {
 	job     uint64
 	release func() error
 }
@@ -94,16 +94,16 @@ func (s *pooledStep) wrapToRetainUploads(process *pooledProcess, programs func()
 	}
 	return func() (string, error) {
 		s.pool.mu.Lock()
-		hold := uploadHold{job: s.job.GetJob(), release: s.pool.retainUploads(s.job.GetJob())}
+		hold := retainedJobUploads{job: s.job.GetJob(), release: s.pool.retainUploads(s.job.GetJob())}
 		process.retainedUploads = append(process.retainedUploads, hold)
 		s.pool.mu.Unlock()
 		return programs()
 	}
 }
 
-// warnOfWrittenFiles warns if a process has written files among the uploads, which the worker will delete. A reused
+// warnOfWritesToUploadFolder warns if a process has written files among the uploads, which the worker will delete. A reused
 // process still works in the folders of the job that started it.
-func (s *pooledStep) warnOfWrittenFiles(process *pooledProcess, a *processor.Attempt) {
+func (s *pooledStep) warnOfWritesToUploadFolder(process *pooledProcess, a *processor.Attempt) {
 	job := s.job.GetJob()
 	s.pool.mu.Lock()
 	if n := len(process.retainedUploads); n > 0 {
@@ -113,13 +113,13 @@ func (s *pooledStep) warnOfWrittenFiles(process *pooledProcess, a *processor.Att
 	command.WarnOfDeletion(a, s.pool.uploads.FindWritten(job))
 }
 
-// EvictUploadHolders ends the processes that have outlived their steps and hold uploaded files, so that a finished job
+// EvictToReleaseUploads ends the processes that have outlived their steps and hold uploaded files, so that a finished job
 // never takes disk space from a running one.
-func (p *processPool) EvictUploadHolders() {
+func (p *processPool) EvictToReleaseUploads() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	holders := p.endIdleMatching(func(process *pooledProcess) bool {
-		return process.hasOutlivedStep() && len(process.retainedUploads) > 0
+	holders := p.endIdleProcessesIf(func(process *pooledProcess) bool {
+		return process.isKeptWarm() && len(process.retainedUploads) > 0
 	})
 	for _, process := range holders {
 		process.evict()
@@ -137,11 +137,11 @@ func (p *pooledProcess) Close() error {
 
 // reuseKey returns the key of the process that an attempt needs, or zero if the step's processes aren't kept.
 func (s *pooledStep) reuseKey(a *processor.Attempt) processReuseKey {
-	if s.keepWarmDigest == "" {
+	if s.processReuseDigest == "" {
 		return processReuseKey{}
 	}
 	return processReuseKey{
-		user: s.job.GetUser(), stepDigest: s.keepWarmDigest, timeZone: s.job.GetSpec().GetTimeZone(),
+		user: s.job.GetUser(), stepDigest: s.processReuseDigest, timeZone: s.job.GetSpec().GetTimeZone(),
 		gpus: a.LeasedGPUs, threads: a.Threads,
 		timeout:     a.Calls.Rules().Timeout,
 		memoryBytes: s.job.GetSpec().GetLimits().GetMaxMemoryBytes(),
@@ -150,18 +150,18 @@ func (s *pooledStep) reuseKey(a *processor.Attempt) processReuseKey {
 
 func (p *pooledProcess) isReusable() bool { return p.reuseKey != processReuseKey{} }
 
-func (p *pooledProcess) hasOutlivedStep() bool { return p.keepWarmTimer != nil }
+func (p *pooledProcess) isKeptWarm() bool { return p.keepWarmTimer != nil }
 
-// mayBeAdoptedBy reports whether a job might adopt the process. It can't compare steps, because the job's first leases
+// mayBeReusedBy reports whether a job might adopt the process. It can't compare steps, because the job's first leases
 // may be for planning or for earlier stages.
-func (p *pooledProcess) mayBeAdoptedBy(job *workpb.JobContext) bool {
+func (p *pooledProcess) mayBeReusedBy(job *workpb.JobContext) bool {
 	return p.isReusable() && keepWarmDuration(job) > 0 && p.reuseKey.user == job.GetUser()
 }
 
-// tryAdoptProcess takes over an idle process with the given key for one batch, or returns nil. The process's previous
+// tryReuseIdleProcess takes over an idle process with the given key for one batch, or returns nil. The process's previous
 // step may still be open, because a queued job can start before the worker learns that the previous job has ended. The
 // caller holds the pool's mutex.
-func (s *pooledStep) tryAdoptProcess(key processReuseKey, a *processor.Attempt) *pooledProcess {
+func (s *pooledStep) tryReuseIdleProcess(key processReuseKey, a *processor.Attempt) *pooledProcess {
 	for _, process := range slices.Backward(s.pool.processes) {
 		isMatch := process.isIdle() && process.isReusable() && process.reuseKey == key
 		if !isMatch {
@@ -184,16 +184,16 @@ func (s *pooledStep) tryAdoptProcess(key processReuseKey, a *processor.Attempt) 
 func (s *pooledStep) startKeepWarmTimers() {
 	for _, process := range s.pool.processes {
 		if process.owningStep == s && process.isIdle() && process.isReusable() {
-			process.keepWarmTimer = time.AfterFunc(keepWarmDuration(s.job), s.endUnadoptedProcesses)
+			process.keepWarmTimer = time.AfterFunc(keepWarmDuration(s.job), s.endOwnIdleProcesses)
 		}
 	}
 }
 
-// endUnadoptedProcesses ends the processes of a closed step that no other step has adopted.
-func (s *pooledStep) endUnadoptedProcesses() {
+// endOwnIdleProcesses ends the processes of a closed step that no other step has adopted.
+func (s *pooledStep) endOwnIdleProcesses() {
 	s.pool.mu.Lock()
 	defer s.pool.mu.Unlock()
-	s.pool.endIdleMatching(func(process *pooledProcess) bool { return process.owningStep == s })
+	s.pool.endIdleProcessesIf(func(process *pooledProcess) bool { return process.owningStep == s })
 }
 
 // evictBlockingWarmProcesses shortens the exit grace of other jobs' kept processes that are ending and in the way of
@@ -218,8 +218,8 @@ func (p *processPool) SetBannedUsers(names []string) {
 
 // evictBannedProcesses evicts the processes of banned users that have outlived their steps. The caller holds the mutex.
 func (p *processPool) evictBannedProcesses() {
-	banned := p.endIdleMatching(func(process *pooledProcess) bool {
-		return process.hasOutlivedStep() && slices.Contains(p.bannedUsers, process.reuseKey.user)
+	banned := p.endIdleProcessesIf(func(process *pooledProcess) bool {
+		return process.isKeptWarm() && slices.Contains(p.bannedUsers, process.reuseKey.user)
 	})
 	for _, process := range banned {
 		process.evict()

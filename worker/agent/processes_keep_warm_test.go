@@ -126,7 +126,7 @@ func TestKeepWarm_EvictionReleasesUploads(t *testing.T) {
 		j.attempt.Programs = func() (string, error) { return "", nil }
 		j.runBatch = func(a *processor.Attempt) error { _, err := a.Programs(); return err }
 		w.runJobAndCloseStep(j)
-		w.pool.EvictUploadHolders()
+		w.pool.EvictToReleaseUploads()
 		synctest.Wait()
 		w.expectEvents("+1 -1 released")
 	})
@@ -147,7 +147,7 @@ func TestKeepWarm_ExpiresAfterLastJob(t *testing.T) {
 	})
 }
 
-func TestKeepWarm_AdoptsOnlyIdleProcessOfOpenStep(t *testing.T) {
+func TestKeepWarm_ReusesIdleButNotBusyProcess(t *testing.T) {
 	w := &poolFixture{T: t, pool: newProcessPool(2, nil)}
 	busy := newWarmJob(1)
 	busy.runBatch = func(*processor.Attempt) error {
@@ -159,15 +159,15 @@ func TestKeepWarm_AdoptsOnlyIdleProcessOfOpenStep(t *testing.T) {
 	w.expectEvents("+1 +2")
 }
 
-func TestKeepWarm_SparesStaleProcessForSameUser(t *testing.T) {
+func TestKeepWarm_KeepsLongIdleProcessIfJobMayReuseIt(t *testing.T) {
 	w := &poolFixture{T: t, pool: newProcessPool(1, nil)}
 	spec := newWarmJob(2).Spec
 	for _, other := range []*workpb.JobContext{{Job: 3, User: "ann"}, {Job: 3, User: "bob", Spec: spec}} {
 		w.runJobAndCloseStep(newWarmJob(1))
 		later := time.Now().Add(2 * staleProcessIdleTime)
-		w.pool.EndStaleProcesses(t.Context(), &workpb.JobContext{Job: 2, User: "ann", Spec: spec}, later) // a planning lease has no stage
+		w.pool.EndOtherJobsIdleProcesses(t.Context(), &workpb.JobContext{Job: 2, User: "ann", Spec: spec}, later) // a planning lease has no stage
 		w.expectEvents("+1")
-		w.pool.EndStaleProcesses(t.Context(), other, later)
+		w.pool.EndOtherJobsIdleProcesses(t.Context(), other, later)
 		w.expectEvents("-1")
 	}
 }
@@ -223,7 +223,7 @@ func TestKeepWarm_DiscardsLogsBetweenJobs(t *testing.T) {
 	}
 }
 
-func TestKeepWarm_BanEndsProcesses(t *testing.T) {
+func TestKeepWarm_BanningUserEndsTheirProcesses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := &poolFixture{T: t, pool: newProcessPool(1, nil)}
 		ban := func(names ...string) { w.pool.SetBannedUsers(names); synctest.Wait() }
@@ -247,10 +247,10 @@ func TestKeepWarm_BanEndsProcesses(t *testing.T) {
 }
 
 // If the pool waits for the process without evicting it, synctest reports a deadlock.
-func TestKeepWarm_EvictsBlockingProcess(t *testing.T) {
+func TestKeepWarm_EvictsProcessThatDelaysOtherWork(t *testing.T) {
 	for name, displace := range map[string]func(*poolFixture){
 		"stale": func(w *poolFixture) {
-			w.pool.EndStaleProcesses(w.Context(), &workpb.JobContext{Job: 2}, time.Now().Add(2*staleProcessIdleTime))
+			w.pool.EndOtherJobsIdleProcesses(w.Context(), &workpb.JobContext{Job: 2}, time.Now().Add(2*staleProcessIdleTime))
 		},
 		"slot": func(w *poolFixture) { w.runBatch(w.newPythonStep(2, 0), 0, func() {}) },
 		"GPU":  func(w *poolFixture) { w.runBatch(w.newPythonStep(2, 1000), 1, func() {}) },

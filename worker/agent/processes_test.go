@@ -65,7 +65,7 @@ func TestProcessPool_StaysWithinSlots(t *testing.T) {
 		w.runBatch(s, 0, func() {})
 	}
 	w.expectEvents("+1 +2 -2 +3")
-	w.pool.EndStaleProcesses(t.Context(), &workpb.JobContext{Job: 3}, time.Now().Add(2*staleProcessIdleTime))
+	w.pool.EndOtherJobsIdleProcesses(t.Context(), &workpb.JobContext{Job: 3}, time.Now().Add(2*staleProcessIdleTime))
 	w.expectEvents("-1")
 	_ = three.Close()
 	w.expectEvents("-3")

@@ -35,8 +35,8 @@ func (a *Agent) checkServesUser(job *workpb.JobContext) error {
 	return nil
 }
 
-// offeredCommands returns the programs that at least one user may run.
-func (a *Agent) offeredCommands() command.Allowed {
+// commandsAllowedForSomeUser returns the programs that at least one user may run.
+func (a *Agent) commandsAllowedForSomeUser() command.Allowed {
 	if a.config.Owner != "" {
 		return command.Allowed{command.Any}
 	}
@@ -49,7 +49,7 @@ func (a *Agent) offeredCommands() command.Allowed {
 func (a *Agent) commandsAllowedForJob(job *workpb.JobContext) (command.Allowed, error) {
 	switch c := &a.config; {
 	case c.Owner == "" || c.Owner == job.GetUser():
-		return a.offeredCommands(), nil
+		return a.commandsAllowedForSomeUser(), nil
 	case len(c.AllowCommands) == 0:
 		return nil, processor.Ineligible("only %s may run programs on this worker, and the job belongs to %s (--allow-command allows programs for all users)", c.Owner, job.GetUser())
 	default:
@@ -107,7 +107,7 @@ func (a *Agent) detectAsyncFunction(ctx context.Context, job *workpb.JobContext,
 		}
 	}
 
-	trial := a.runner.NewTrialAttempt(job)
+	trial := a.runner.NewPlannerTrialAttempt(job)
 	trial.DefaultEnv = a.config.Environment.defaultVariables(job)
 	trial.OnCluster = !a.config.IsSingleUser
 	trial.Programs = a.runner.Uploads.Of(ctx, job).Programs
@@ -179,7 +179,7 @@ func (a *Agent) inspectPythonEnvs() error {
 			return fmt.Errorf("--python-env %s=%s: %w", name, path, err)
 		}
 		a.pythonEnvsByName[name] = env
-		a.log.Info("Python environment", "name", name, "version", env.Version)
+		a.logger.Info("Python environment", "name", name, "version", env.Version)
 	}
 	return nil
 }

@@ -68,7 +68,7 @@ func TestAccessControl_RefusesJobWritablePythonEnv(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer data.Close()
-			a := &Agent{log: slog.New(slog.DiscardHandler), config: Config{DataRoots: data, Sandbox: &box.Config{}, PythonEnvs: map[string]string{"default": dir + "/venv"}}}
+			a := &Agent{logger: slog.New(slog.DiscardHandler), config: Config{DataRoots: data, Sandbox: &box.Config{}, PythonEnvs: map[string]string{"default": dir + "/venv"}}}
 			err = a.inspectPythonEnvs()
 			if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
 				t.Errorf("got %v, want %q", err, c.want)
@@ -80,7 +80,7 @@ func TestAccessControl_RefusesJobWritablePythonEnv(t *testing.T) {
 	}
 }
 
-func TestAccessControl_AllowsAnyVariableOnlyForPython(t *testing.T) {
+func TestAccessControl_AllowsAnyEnvVarOnlyForPython(t *testing.T) {
 	a := &Agent{
 		config:           Config{AllowCommands: []string{"wc", "python3-config", "python3", "/opt/bin/python3.12"}},
 		pythonEnvsByName: map[string]python.Environment{defaultPythonEnvName: {Interpreter: "/opt/wrapper"}},

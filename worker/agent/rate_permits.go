@@ -19,23 +19,23 @@ const sparePermitTTL = 50 * time.Millisecond
 // ratePermits is the worker's side of one step's rate limit. Each call needs a permit from the leader, so no
 // call starts without a leader. While calls wait, one request for permits is outstanding.
 type ratePermits struct {
-	waitingCalls   []chan struct{} // one channel per waiting call, oldest first; closed to start the call
-	spareCount     int             // permits that arrived when no call was waiting for them
-	sparesExpireAt time.Time
+	waitingCalls          []chan struct{} // one channel per waiting call, oldest first; closed to start the call
+	unusedPermitCount     int             // permits that arrived when no call was waiting for them
+	unusedPermitsExpireAt time.Time
 }
 
-func (j *jobState) getOrCreatePermits(step uint32) *ratePermits {
-	if j.permitsByStep[step] == nil {
-		j.permitsByStep[step] = &ratePermits{}
+func (j *jobState) getOrCreateRatePermits(step uint32) *ratePermits {
+	if j.ratePermitsByStep[step] == nil {
+		j.ratePermitsByStep[step] = &ratePermits{}
 	}
-	return j.permitsByStep[step]
+	return j.ratePermitsByStep[step]
 }
 
-// takeOrEnqueue requests a permit for a call. If a spare permit is available, it closes the channel granted at once.
+// takePermitOrEnqueue requests a permit for a call. If a spare permit is available, it closes the channel granted at once.
 // Otherwise it queues the call. It reports whether the caller must ask the leader for more permits.
-func (p *ratePermits) takeOrEnqueue(granted chan struct{}, now time.Time) (mustRequest bool) {
-	if p.spareCount > 0 && now.Before(p.sparesExpireAt) {
-		p.spareCount--
+func (p *ratePermits) takePermitOrEnqueue(granted chan struct{}, now time.Time) (mustRequest bool) {
+	if p.unusedPermitCount > 0 && now.Before(p.unusedPermitsExpireAt) {
+		p.unusedPermitCount--
 		close(granted)
 		return false
 	}
@@ -43,15 +43,15 @@ func (p *ratePermits) takeOrEnqueue(granted chan struct{}, now time.Time) (mustR
 	return len(p.waitingCalls) == 1
 }
 
-// addGranted gives newly received permits to the waiting calls, and keeps the rest as spares.
-func (p *ratePermits) addGranted(calls int, now time.Time) {
+// distributePermits gives newly received permits to the waiting calls, and keeps the rest as spares.
+func (p *ratePermits) distributePermits(calls int, now time.Time) {
 	n := min(calls, len(p.waitingCalls))
 	for _, granted := range p.waitingCalls[:n] {
 		close(granted)
 	}
 	p.waitingCalls = p.waitingCalls[n:]
-	p.spareCount = calls - n
-	p.sparesExpireAt = now.Add(sparePermitTTL)
+	p.unusedPermitCount = calls - n
+	p.unusedPermitsExpireAt = now.Add(sparePermitTTL)
 }
 
 // awaitRatePermit waits until a step's rate allows one more call.
@@ -62,7 +62,7 @@ func (a *Agent) awaitRatePermit(ctx context.Context, job uint64, step uint32) er
 		if state == nil {
 			return // the job's leases have been revoked, so ctx will end the wait
 		}
-		mustRequest := state.getOrCreatePermits(step).takeOrEnqueue(granted, time.Now())
+		mustRequest := state.getOrCreateRatePermits(step).takePermitOrEnqueue(granted, time.Now())
 		if mustRequest {
 			a.requestStepPermits(job, step)
 		}
@@ -77,7 +77,7 @@ func (a *Agent) awaitRatePermit(ctx context.Context, job uint64, step uint32) er
 	// The call was cancelled, so remove it from the queue.
 	a.runLocked(func() {
 		if state := a.jobsByNumber[job]; state != nil {
-			p := state.getOrCreatePermits(step)
+			p := state.getOrCreateRatePermits(step)
 			p.waitingCalls = slices.DeleteFunc(p.waitingCalls, func(c chan struct{}) bool { return c == granted })
 		}
 	})
@@ -86,17 +86,17 @@ func (a *Agent) awaitRatePermit(ctx context.Context, job uint64, step uint32) er
 
 // requestJobPermits asks the leader for permits for all of a job's waiting calls.
 func (a *Agent) requestJobPermits(job uint64) {
-	for step := range a.jobsByNumber[job].permitsByStep {
+	for step := range a.jobsByNumber[job].ratePermitsByStep {
 		a.requestStepPermits(job, step)
 	}
 }
 
 func (a *Agent) requestStepPermits(job uint64, step uint32) {
-	calls := len(a.jobsByNumber[job].getOrCreatePermits(step).waitingCalls)
+	calls := len(a.jobsByNumber[job].getOrCreateRatePermits(step).waitingCalls)
 	if calls == 0 || !a.sessionMachine.IsAttached() {
 		return
 	}
-	a.link.addToUnsentRequest(func(r *workpb.SessionRequest) {
+	a.sessionConn.addToUnsentRequest(func(r *workpb.SessionRequest) {
 		r.PermitRequests = append(r.PermitRequests, &workpb.RatePermits{Job: job, Step: step, Calls: uint32(calls)})
 	})
 }
@@ -107,7 +107,7 @@ func (a *Agent) requestStepPermits(job uint64, step uint32) {
 func (a *Agent) handleRatePermits(response *workpb.SessionResponse) {
 	for _, p := range response.GetGrantedPermits() {
 		if state := a.jobsByNumber[p.GetJob()]; state != nil {
-			state.getOrCreatePermits(p.GetStep()).addGranted(int(p.GetCalls()), time.Now())
+			state.getOrCreateRatePermits(p.GetStep()).distributePermits(int(p.GetCalls()), time.Now())
 			a.requestStepPermits(p.GetJob(), p.GetStep())
 		}
 	}

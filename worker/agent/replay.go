@@ -60,7 +60,7 @@ func Replay(
 	}
 
 	overlay := &overlayStore{Store: store.NewSpill(config.MemoryBytes/replayMemoryDivisor, scratch), lowerStore: config.Store}
-	a := &Agent{config: config, log: config.Logger, tempFolder: folder, store: overlay}
+	a := &Agent{config: config, logger: config.Logger, tempFolder: folder, store: overlay}
 	a.initRunner()
 	// Always verify the plan, because it comes from a worker and now runs on the client's machine.
 	a.runner.VerifyLease = a.verifyLease
@@ -153,7 +153,7 @@ func (a *Agent) narrowLeaseToDeadLetter(ctx context.Context, job *workpb.JobCont
 	}
 	// If the record had a batch of its own, the lease already reads only that record.
 	hadOwnBatch := letter.GetAttempts() > 0
-	if hadOwnBatch && a.canReadOriginal(ctx, job, fragment) {
+	if hadOwnBatch && a.canReadOriginalInput(ctx, job, fragment) {
 		return nil
 	}
 
@@ -173,13 +173,13 @@ func (a *Agent) narrowLeaseToDeadLetter(ctx context.Context, job *workpb.JobCont
 		return err
 	}
 	header := csvHeaderForDeadLetter(plan, dialect, fragment, letter)
-	a.runner.RecordOffsetShift = letter.GetOffset() - int64(len(header))
+	a.runner.ReplayRecordOffset = letter.GetOffset() - int64(len(header))
 	text := slices.Concat(header, bytes.TrimSuffix(record, []byte("\n")), []byte{dialect.Newline()})
 	return a.replaceInputWithText(ctx, job, lease, fragment, text)
 }
 
-// canReadOriginal reports whether a replay can read a fragment from the same place as the job did.
-func (a *Agent) canReadOriginal(ctx context.Context, job *workpb.JobContext, fragment *workpb.Fragment) bool {
+// canReadOriginalInput reports whether a replay can read a fragment from the same place as the job did.
+func (a *Agent) canReadOriginalInput(ctx context.Context, job *workpb.JobContext, fragment *workpb.Fragment) bool {
 	return fragment.GetUnit() == workpb.Unit_UNIT_RECORDS || isUploaded(job, fragment) || a.isFileUnchanged(ctx, fragment)
 }
 

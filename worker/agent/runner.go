@@ -28,7 +28,7 @@ func (a *Agent) initRunner() {
 
 	a.processPool = newProcessPool(c.Slots, c.GPUs)
 	uploadCache := uploads.New(a.store, a.tempFolder.Path(), c.TempBytes)
-	uploadCache.OnFull = a.processPool.EvictUploadHolders
+	uploadCache.OnFull = a.processPool.EvictToReleaseUploads
 	a.processPool.retainUploads = uploadCache.Retain
 	a.processPool.uploads = uploadCache
 	a.processPool.memoryBytes = c.MemoryBytes
@@ -41,7 +41,7 @@ func (a *Agent) initRunner() {
 	}
 	a.runner = attempt.NewRunner(attempt.Config{
 		WorkerName: c.Name, Slots: c.Cores, MemoryBytes: c.MemoryBytes,
-		Store: a.store, TempFolder: a.tempFolder, MaxCopyBytes: maxCopyBytes, MaxSpillBytes: c.TempBytes,
+		Store: a.store, TempFolder: a.tempFolder, MaxInputCopyBytes: maxCopyBytes, MaxSpillBytes: c.TempBytes,
 		DataRoots: c.DataRoots, NetworkRules: c.NetworkRules,
 		Uploads: uploadCache, ShuffleServer: a.shuffleServer, AcceptsEditedFiles: c.AcceptsEditedFiles,
 		PlanJob: a.planJob, NewStep: a.newWrappedStep, OnProgramOutput: c.OnProgramOutput,
@@ -54,7 +54,7 @@ func (a *Agent) initRunner() {
 	// A host of `run --ssh` writes no job log, because it stops when its job ends. The user's machine keeps the
 	// log instead.
 	if c.DataRoots.Origin() == nil {
-		a.runner.JobLogs = joblog.New(c.Name, a.store, a.log)
+		a.runner.JobLogs = joblog.New(c.Name, a.store, a.logger)
 	}
 }
 
@@ -63,7 +63,7 @@ func (a *Agent) openSandbox() (err error) {
 	if err := a.inspectPythonEnvs(); err != nil {
 		return err
 	}
-	runsPrograms := len(a.offeredCommands()) > 0 || len(a.pythonEnvsByName) > 0
+	runsPrograms := len(a.commandsAllowedForSomeUser()) > 0 || len(a.pythonEnvsByName) > 0
 	if a.config.Sandbox == nil || !runsPrograms {
 		return nil
 	}
@@ -76,7 +76,7 @@ func (a *Agent) openSandbox() (err error) {
 		}
 	}
 	if err := a.config.DataRoots.CheckUnwritable(c.Cache); c.Cache != "" && err != nil {
-		a.log.Warn(box.NoCache, "reason", err)
+		a.logger.Warn(box.NoCache, "reason", err)
 		c.Cache = ""
 	}
 
@@ -86,10 +86,10 @@ func (a *Agent) openSandbox() (err error) {
 	c.ReadOnly = a.config.DataRoots.ReadOnly()
 	c.Temp = a.tempFolder.Path()
 	c.TrustedUsers = len(a.config.OnlyForUsers) > 0
-	c.Logger = a.log
+	c.Logger = a.logger
 
 	if launchers := a.config.AllowCommands.Launchers(); len(launchers) > 0 {
-		a.log.Warn("some allowed programs can run any other program, so --allow-command does not limit jobs; only the sandbox does", "programs", launchers)
+		a.logger.Warn("some allowed programs can run any other program, so --allow-command does not limit jobs; only the sandbox does", "programs", launchers)
 	}
 	a.sandbox, err = box.Open(c)
 	return err
@@ -107,7 +107,7 @@ func (a *Agent) sqlOptions() sql.Options {
 
 // supportedProcessors returns what this worker can run, by the names that plans require.
 func (a *Agent) supportedProcessors() []string {
-	list := append(a.offeredCommands().Processors(), protocol.SupportedPlans()...)
+	list := append(a.commandsAllowedForSomeUser().Processors(), protocol.SupportedPlans()...)
 	if duckdb.Built && !a.config.NoSQL {
 		list = append(list, "sql")
 	}
@@ -117,7 +117,7 @@ func (a *Agent) supportedProcessors() []string {
 	for _, name := range slices.Sorted(maps.Keys(a.pythonEnvsByName)) {
 		list = append(list, "python:"+name, "python:"+name+"="+a.pythonEnvsByName[name].Version)
 	}
-	if a.hasDefaultPython() && !a.offeredCommands().Has(jobspec.PythonInterpreter(nil)) {
+	if a.hasDefaultPython() && !a.commandsAllowedForSomeUser().Has(jobspec.PythonInterpreter(nil)) {
 		list = append(list, jobspec.PythonProcessor(nil)) // a function that chooses no environment requires this name
 	}
 	return list

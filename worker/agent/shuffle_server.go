@@ -20,10 +20,10 @@ const migrationLeadTime = time.Minute
 func (a *Agent) newShuffleServer() *shuffle.Server {
 	return shuffle.New(shuffle.Config{
 		NetworkConfig: a.config.ShuffleNetwork, WorkerName: a.config.Name, Incarnation: a.config.Incarnation,
-		Store: a.store, Logger: a.log,
+		Store: a.store, Logger: a.logger,
 		OutputDir: a.tempFolder.Path(), MaxDiskBytes: a.config.TempBytes, FreeDiskBytes: a.tempFolder.Free,
 
-		PrefersLocalOutputs: func() bool { return a.storeRouter != nil && a.storeRouter.isDirectUnavailable.Load() },
+		PrefersLocalOutputs: func() bool { return a.storeRouter != nil && a.storeRouter.isDirectAccessUnavailable.Load() },
 		AuthorizeReader: func(ctx context.Context, r *workpb.CheckReaderRequest) error {
 			// a.storeRouter is not nil here. Without it, the worker opens no port for readers.
 			return a.storeRouter.coordinatorStore.CheckReader(ctx, r)
@@ -62,11 +62,11 @@ func (a *Agent) migrateOutputsBeforeExit() {
 func (a *Agent) handleLocalOutputOrders(response *workpb.SessionResponse) {
 	for _, job := range response.GetPartnerJobs() {
 		a.getOrCreateJob(job) // so that the coordinator announces the job's end
-		a.shuffleServer.AcceptCopies(job)
+		a.shuffleServer.AcceptPartnerCopies(job)
 	}
 	a.dropLocalOutputs(response.GetLocalOutputsToDrop())
 	if objects := response.GetObjectsToRepair(); len(objects) > 0 {
-		a.goroutines.Go(func() { a.shuffleServer.RepairOutputs(a.ctx, objects) })
+		a.goroutines.Go(func() { a.shuffleServer.UploadSurvivingCopies(a.ctx, objects) })
 	}
 	for _, job := range response.GetJobsToMigrate() {
 		a.goroutines.Go(func() { a.migrateJobOutputs(job) })
@@ -75,11 +75,11 @@ func (a *Agent) handleLocalOutputOrders(response *workpb.SessionResponse) {
 
 // migrateJobOutputs moves a job's local outputs to the store, and then notifies the coordinator.
 func (a *Agent) migrateJobOutputs(job uint64) {
-	a.shuffleServer.MigrateJob(a.ctx, job)
+	a.shuffleServer.MigrateJobOutputsToStore(a.ctx, job)
 	a.runLocked(func() {
 		// Respond in the current session, because on a bad link a migration may outlast every session that orders it.
 		if a.sessionMachine.IsAttached() {
-			a.link.addToUnsentRequest(func(request *workpb.SessionRequest) {
+			a.sessionConn.addToUnsentRequest(func(request *workpb.SessionRequest) {
 				request.MigratedJobs = append(request.MigratedJobs, job)
 			})
 		}

@@ -31,21 +31,21 @@ import (
 // A table is normally read from its files. A stream instead saves a snapshot of each table (writeTableSnapshot), and
 // its steps read that snapshot (readTableSnapshot). Table.OfStages marks such a table.
 
-// sideTableStep wraps the step of a program or a function that has side tables. It reads the tables before its first
+// tableLoadingStep wraps the step of a program or a function that has side tables. It reads the tables before its first
 // batch, and keeps them until it is closed.
-type sideTableStep struct {
+type tableLoadingStep struct {
 	processor.Step
 	agent       *Agent
 	job         *workpb.JobContext
 	plannedStep *workpb.Step
 
-	mu           sync.Mutex
-	tables       []processor.Table // nil until they are read
-	copiesFolder string            // the folder with the copies of the tables, if the step is a program
+	mu                sync.Mutex
+	tables            []processor.Table // nil until they are read
+	tableCopiesFolder string            // the folder with the copies of the tables, if the step is a program
 }
 
 // Run runs the step with the tables.
-func (s *sideTableStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
+func (s *tableLoadingStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
 	own := *a
 	own.Tables, own.TableFolder, err = s.loadTables(ctx, a)
 	if err != nil {
@@ -55,20 +55,20 @@ func (s *sideTableStep) Run(ctx context.Context, a *processor.Attempt, in proces
 }
 
 // Close closes the step, and removes the copies.
-func (s *sideTableStep) Close() error {
-	return errors.Join(s.Step.Close(), os.RemoveAll(s.copiesFolder))
+func (s *tableLoadingStep) Close() error {
+	return errors.Join(s.Step.Close(), os.RemoveAll(s.tableCopiesFolder))
 }
 
 // loadTables returns the step's tables and the folder with their copies, and reads them if necessary.
-func (s *sideTableStep) loadTables(ctx context.Context, a *processor.Attempt) (tables []processor.Table, folder string, err error) {
+func (s *tableLoadingStep) loadTables(ctx context.Context, a *processor.Attempt) (tables []processor.Table, folder string, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
 	// Reuse the loaded tables, unless the temporary folder with their copies has been removed.
-	_, statErr := os.Stat(s.copiesFolder)
-	areCopiesIntact := s.copiesFolder == "" || statErr == nil
+	_, statErr := os.Stat(s.tableCopiesFolder)
+	areCopiesIntact := s.tableCopiesFolder == "" || statErr == nil
 	if s.tables != nil && areCopiesIntact {
-		return s.tables, s.copiesFolder, nil
+		return s.tables, s.tableCopiesFolder, nil
 	}
 
 	if s.plannedStep.GetCommand() != nil {
@@ -90,15 +90,15 @@ func (s *sideTableStep) loadTables(ctx context.Context, a *processor.Attempt) (t
 	}
 
 	s.tables = tables
-	s.copiesFolder = folder
+	s.tableCopiesFolder = folder
 	return tables, folder, nil
 }
 
 // sourceOptions returns the options for reading a table's files. The caller must close Options.Uploads.
-func (s *sideTableStep) sourceOptions(ctx context.Context, t *workpb.Table) source.Options {
+func (s *tableLoadingStep) sourceOptions(ctx context.Context, t *workpb.Table) source.Options {
 	return source.Options{
 		Roots: s.agent.config.DataRoots, Uploads: s.agent.runner.Uploads.Of(ctx, s.job).Table(t),
-		TempDir: s.agent.tempFolder.Path(), MaxCopyBytes: s.agent.runner.MaxCopyBytes,
+		TempDir: s.agent.tempFolder.Path(), MaxCopyBytes: s.agent.runner.MaxInputCopyBytes,
 	}
 }
 
@@ -118,7 +118,7 @@ func readTableSnapshot(ctx context.Context, a *processor.Attempt, t *workpb.Tabl
 }
 
 // copyTableToFolder copies a program's table into a new folder, and returns the path for the program.
-func (s *sideTableStep) copyTableToFolder(ctx context.Context, a *processor.Attempt, t *workpb.Table, folder string) (string, error) {
+func (s *tableLoadingStep) copyTableToFolder(ctx context.Context, a *processor.Attempt, t *workpb.Table, folder string) (string, error) {
 	if !t.GetOfStages() {
 		options := s.sourceOptions(ctx, t)
 		defer options.Uploads.Close()
@@ -138,7 +138,7 @@ func (s *sideTableStep) copyTableToFolder(ctx context.Context, a *processor.Atte
 	return path, os.CopyFS(folder, archive)
 }
 
-func (s *sideTableStep) readTableIntoMemory(ctx context.Context, a *processor.Attempt, t *workpb.Table) (in processor.Input, err error) {
+func (s *tableLoadingStep) readTableIntoMemory(ctx context.Context, a *processor.Attempt, t *workpb.Table) (in processor.Input, err error) {
 	var content []byte
 	if t.GetOfStages() {
 		content, err = readTableSnapshot(ctx, a, t)
@@ -164,7 +164,7 @@ func (s *sideTableStep) readTableIntoMemory(ctx context.Context, a *processor.At
 // writeTableSnapshot writes a table's content to an output. For a program, it writes the table's files as a ZIP
 // archive. For a function, it writes a table of lines as text. It writes any other table as records, with the columns
 // that a query would see.
-func (s *sideTableStep) writeTableSnapshot(ctx context.Context, a *processor.Attempt, t *workpb.Table, to processor.Output) error {
+func (s *tableLoadingStep) writeTableSnapshot(ctx context.Context, a *processor.Attempt, t *workpb.Table, to processor.Output) error {
 	if s.plannedStep.GetCommand() != nil {
 		return s.writeTableAsZip(ctx, a, t, to)
 	}
@@ -196,7 +196,7 @@ func (s *sideTableStep) writeTableSnapshot(ctx context.Context, a *processor.Att
 
 // writeTableAsZip writes a table's files as a ZIP archive. The archive's comment holds the table's relative path, which
 // is passed to the program.
-func (s *sideTableStep) writeTableAsZip(ctx context.Context, a *processor.Attempt, t *workpb.Table, to io.Writer) error {
+func (s *tableLoadingStep) writeTableAsZip(ctx context.Context, a *processor.Attempt, t *workpb.Table, to io.Writer) error {
 	folder, err := os.MkdirTemp(s.agent.tempFolder.Path(), "tables-")
 	if err != nil {
 		return err

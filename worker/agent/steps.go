@@ -36,10 +36,10 @@ func (a *Agent) newWrappedStep(job *workpb.JobContext, step *workpb.Step) (proce
 
 	wrapped = attempt.WithStepLimits(wrapped, step, job, a.config.Cores)
 	if step.GetSaved() != nil {
-		wrapped = a.savedRecords(job).WithTable(wrapped, step.GetSaved())
+		wrapped = a.bookmarkRecordStore(job).WithTable(wrapped, step.GetSaved())
 	}
 	if len(step.GetTables()) > 0 {
-		wrapped = &sideTableStep{Step: wrapped, agent: a, job: job, plannedStep: step}
+		wrapped = &tableLoadingStep{Step: wrapped, agent: a, job: job, plannedStep: step}
 	}
 	if needs.IsWarm(step) {
 		wrapped = &asyncCloseStep{Step: wrapped, pool: a.processPool, job: job}
@@ -66,7 +66,7 @@ func (a *Agent) newBaseStep(job *workpb.JobContext, step *workpb.Step) (processo
 	case *workpb.Step_Commit:
 		return a.newCommitStep(job, p.Commit), nil
 	case *workpb.Step_Save:
-		return a.savedRecords(job).Save(p.Save), nil
+		return a.bookmarkRecordStore(job).Save(p.Save), nil
 	case *workpb.Step_Read:
 		return format.NewReadStep(p.Read), nil
 	case *workpb.Step_Group:
@@ -101,7 +101,7 @@ func (a *Agent) newBaseStep(job *workpb.JobContext, step *workpb.Step) (processo
 	return nil, processor.Ineligible("this worker knows no processor of kind %T: it is older than its coordinator", step.GetProcessor())
 }
 
-func (a *Agent) savedRecords(job *workpb.JobContext) sink.SavedRecords {
+func (a *Agent) bookmarkRecordStore(job *workpb.JobContext) sink.SavedRecords {
 	return sink.SavedRecords{Store: a.store, Draft: job.GetPlan().GetBookmark()}
 }
 

@@ -22,19 +22,19 @@ const privacyCheckWaitLimit = time.Second
 
 var errPrivateStoreReadable = errors.New("this worker can read the coordinator's private store")
 
-// privateStoreCheck holds the state of enforceStorePrivacy.
-type privateStoreCheck struct {
-	lastCheckedProbe atomic.Value // the name of the probe object that was checked last
-	isReadable       atomic.Bool
+// storePrivacyCheck holds the state of checkPrivateStoreUnreadable.
+type storePrivacyCheck struct {
+	lastCheckedProbeObject atomic.Value // the name of the probe object that was checked last
+	canReadPrivateStore    atomic.Bool
 }
 
-// enforceStorePrivacy ends the session if the coordinator's store should be private but this worker can read it. The
+// checkPrivateStoreUnreadable ends the session if the coordinator's store should be private but this worker can read it. The
 // worker reports this in its next attach, and the coordinator then refuses the worker.
-func (a *Agent) enforceStorePrivacy(ctx context.Context, attached *workpb.Attached, probe string) error {
+func (a *Agent) checkPrivateStoreUnreadable(ctx context.Context, attached *workpb.Attached, probe string) error {
 	if !attached.GetIsStorePrivate() || probe == "" {
 		return nil
 	}
-	previousProbe := a.privateStoreCheck.lastCheckedProbe.Swap(probe)
+	previousProbe := a.storePrivacyCheck.lastCheckedProbeObject.Swap(probe)
 	if previousProbe == probe {
 		return nil
 	}
@@ -42,24 +42,24 @@ func (a *Agent) enforceStorePrivacy(ctx context.Context, attached *workpb.Attach
 	checkCtx, finishCheck := context.WithTimeout(ctx, privacyCheckWaitLimit)
 	go func() {
 		defer finishCheck()
-		if a.canReadProbe(attached.GetStoreAddress(), probe) {
-			a.privateStoreCheck.isReadable.Store(true)
-			a.runLocked(a.closeLink)
+		if a.canReadStoreProbeObject(attached.GetStoreAddress(), probe) {
+			a.storePrivacyCheck.canReadPrivateStore.Store(true)
+			a.runLocked(a.closeSessionConn)
 		}
 	}()
 	if previousProbe == nil { // wait only for the first check, so that a failover isn't delayed
 		<-checkCtx.Done()
 	}
 
-	if a.privateStoreCheck.isReadable.Load() {
+	if a.storePrivacyCheck.canReadPrivateStore.Load() {
 		return errPrivateStoreReadable
 	}
 	return nil
 }
 
-// canReadProbe reports whether the worker can read the probe, a test object in the coordinator's store. If the store is
-// a folder, canReadProbe reads the file directly, because opening the folder as a store needs write access.
-func (a *Agent) canReadProbe(address, probe string) bool {
+// canReadStoreProbeObject reports whether the worker can read the probe, a test object in the coordinator's store. If the store is
+// a folder, canReadStoreProbeObject reads the file directly, because opening the folder as a store needs write access.
+func (a *Agent) canReadStoreProbeObject(address, probe string) bool {
 	if !location.IsURL(address) {
 		content, err := os.ReadFile(filepath.Join(address, probe))
 		return err == nil && string(content) == probe
@@ -73,5 +73,5 @@ func (a *Agent) canReadProbe(address, probe string) bool {
 		return false
 	}
 	defer bucket.Close()
-	return checkStoreHasProbe(a.ctx, bucket, probe) == nil
+	return checkStoreHasProbeObject(a.ctx, bucket, probe) == nil
 }

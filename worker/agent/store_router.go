@@ -18,42 +18,42 @@ import (
 // storeRouter is the worker's store.Store. It uses the coordinator's store directly if the worker can
 // open it, and goes through the coordinator otherwise, or after direct access has failed.
 type storeRouter struct {
-	directStore       atomic.Pointer[remote.Fallback] // nil while calls go through the coordinator
-	coordinatorStore  *remote.Client
-	dataLink          *remote.Link // carries the calls of coordinatorStore, and the streams that the coordinator relays
-	isStoreOffMachine atomic.Bool  // the coordinator is on another machine, or its store is a bucket
-	// isDirectUnavailable means that calls go through the coordinator because direct access is disabled or its probe
+	directStore         atomic.Pointer[remote.Fallback] // nil while calls go through the coordinator
+	coordinatorStore    *remote.Client
+	coordinatorDataConn *remote.Link // carries the calls of coordinatorStore, and the streams that the coordinator relays
+	isStoreOffMachine   atomic.Bool  // the coordinator is on another machine, or its store is a bucket
+	// isDirectAccessUnavailable means that calls go through the coordinator because direct access is disabled or its probe
 	// has failed. It is false while the first search for the store is still running.
-	isDirectUnavailable atomic.Bool
-	// coordinatorLinkKind is the network link to the coordinator. On a host of run --ssh, it leads to the user's
+	isDirectAccessUnavailable atomic.Bool
+	// coordinatorNetworkPath is the network link to the coordinator. On a host of run --ssh, it leads to the user's
 	// machine.
-	coordinatorLinkKind linkwait.Link
+	coordinatorNetworkPath linkwait.Link
 
 	// The agent's mutex guards the fields below.
-	storesByAddress   map[string]store.Store // the stores that were opened directly
-	probeObjectName   string                 // the name of the current coordinator's probe; see checkStoreHasProbe
-	cancelStoreSearch context.CancelFunc     // ends the retries of runStoreSearch
+	storesByAddress        map[string]store.Store // the stores that were opened directly
+	storeProbeObjectName   string                 // the name of the current coordinator's probe; see checkStoreHasProbeObject
+	cancelDirectAccessLoop context.CancelFunc     // ends the retries of runDirectStoreAccessLoop
 }
 
 func (a *Agent) newStoreRouter() *storeRouter {
 	router := &storeRouter{
-		coordinatorLinkKind: linkwait.Coordinator,
-		storesByAddress:     map[string]store.Store{},
-		cancelStoreSearch:   func() {},
+		coordinatorNetworkPath: linkwait.Coordinator,
+		storesByAddress:        map[string]store.Store{},
+		cancelDirectAccessLoop: func() {},
 	}
 	if a.config.DataRoots.Origin() != nil {
-		router.coordinatorLinkKind = linkwait.Origin
+		router.coordinatorNetworkPath = linkwait.Origin
 	}
 
-	router.dataLink = &remote.Link{Dial: a.config.DialLeader, GaveUp: func(ctx context.Context, err error) {
-		a.log.Warn("a transfer was given up", "error", err)
+	router.coordinatorDataConn = &remote.Link{Dial: a.config.DialLeader, GaveUp: func(ctx context.Context, err error) {
+		a.logger.Warn("a transfer was given up", "error", err)
 		// Notify the attempt directly, because a decoder or the user's code could mistake the error for a bad record.
 		_ = source.ReportFailure(ctx, err)
 	}}
-	if router.dataLink.Dial == nil {
-		router.dataLink.Dial = a.config.Dial
+	if router.coordinatorDataConn.Dial == nil {
+		router.coordinatorDataConn.Dial = a.config.Dial
 	}
-	router.coordinatorStore = remote.New(a.tempFolder.Path(), router.dataLink)
+	router.coordinatorStore = remote.New(a.tempFolder.Path(), router.coordinatorDataConn)
 	return router
 }
 
@@ -63,11 +63,11 @@ func (a *Agent) connectStore(coordinator string, isOffMachine bool, attached *wo
 		return
 	}
 	router := a.storeRouter
-	router.dataLink.Attach(remote.Leader{Address: coordinator, Log: string(attached.GetLogName()), Term: attached.GetTerm()})
+	router.coordinatorDataConn.Attach(remote.Leader{Address: coordinator, Log: string(attached.GetLogName()), Term: attached.GetTerm()})
 	isBucket := location.IsURL(attached.GetStoreAddress())
 	isSSHHost := a.config.DataRoots.Origin() != nil
 	router.isStoreOffMachine.Store(isOffMachine || isSSHHost || isBucket)
-	a.startStoreSearch(attached, attached.GetStoreProbe())
+	a.startDirectStoreAccessLoop(attached, attached.GetStoreProbe())
 }
 
 // activeStore returns the store that new calls should use.
@@ -84,18 +84,18 @@ func (s *storeRouter) CrossesNetwork() bool {
 	return s.isStoreOffMachine.Load() || store.CrossesNetwork(s.activeStore())
 }
 
-// activeLinkKind returns the network link that objects travel over. It is meaningful only if CrossesNetwork is true.
-func (s *storeRouter) activeLinkKind() linkwait.Link {
+// activeNetworkPath returns the network link that objects travel over. It is meaningful only if CrossesNetwork is true.
+func (s *storeRouter) activeNetworkPath() linkwait.Link {
 	if s.directStore.Load() != nil {
 		return linkwait.Store
 	}
-	return s.coordinatorLinkKind
+	return s.coordinatorNetworkPath
 }
 
 // Create makes an object.
 func (s *storeRouter) Create(ctx context.Context, name string, content io.Reader) error {
 	if s.CrossesNetwork() {
-		stopWaiting := linkwait.On(ctx, s.activeLinkKind())
+		stopWaiting := linkwait.On(ctx, s.activeNetworkPath())
 		defer stopWaiting()
 	}
 	err := s.activeStore().Create(ctx, name, content)
@@ -112,13 +112,13 @@ func (s *storeRouter) Read(ctx context.Context, name string, offset, length int6
 		return s.activeStore().Read(ctx, name, offset, length)
 	}
 
-	stopWaiting := linkwait.On(ctx, s.activeLinkKind())
+	stopWaiting := linkwait.On(ctx, s.activeNetworkPath())
 	defer stopWaiting()
 	object, err := s.activeStore().Read(ctx, name, offset, length)
 	if err != nil {
 		return nil, err
 	}
-	return linkwait.Reader(ctx, s.activeLinkKind(), object), nil
+	return linkwait.Reader(ctx, s.activeNetworkPath(), object), nil
 }
 
 // List lists objects. Without direct access, it can list only the folder of a bookmark.
@@ -140,6 +140,6 @@ func (s *storeRouter) Close() error {
 	for _, opened := range s.storesByAddress {
 		errs = append(errs, opened.Close())
 	}
-	s.dataLink.Close()
+	s.coordinatorDataConn.Close()
 	return errors.Join(errs...)
 }

@@ -52,7 +52,7 @@ func largeOutputGrant(lease uint64) *workpb.SessionResponse {
 
 // Outputs go to the coordinator's store. The worker writes them directly if it finds the coordinator's probe
 // object in the store. Otherwise it writes them through the coordinator. Refused outputs are deleted.
-func TestStoreAccess_IsDirectOnlyIfProbeMatches(t *testing.T) {
+func TestStoreAccess_IsDirectOnlyIfProbeObjectMatches(t *testing.T) {
 	here := t.TempDir()
 	if err := errors.Join(os.Mkdir(here+"/store", 0o700), os.WriteFile(here+"/store/probe", nil, 0o600)); err != nil {
 		t.Fatal(err)

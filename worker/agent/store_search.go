@@ -22,22 +22,22 @@ import (
 // is its own name. A worker uses the store directly only after it has read that probe and written an object of its own.
 // Until then, and again after a direct call has failed, the storeRouter sends all calls through the coordinator.
 
-// startStoreSearch starts looking for the probe with the given name. It does nothing if the worker has already found
+// startDirectStoreAccessLoop starts looking for the probe with the given name. It does nothing if the worker has already found
 // that probe. The name is empty until the coordinator has created the object.
-func (a *Agent) startStoreSearch(attached *workpb.Attached, probe string) {
+func (a *Agent) startDirectStoreAccessLoop(attached *workpb.Attached, probe string) {
 	router := a.storeRouter
 	if router == nil {
 		return
 	}
-	if router.probeObjectName == probe && router.directStore.Load() != nil {
+	if router.storeProbeObjectName == probe && router.directStore.Load() != nil {
 		return
 	}
 
-	router.probeObjectName = probe
+	router.storeProbeObjectName = probe
 	router.directStore.Store(nil)
-	router.cancelStoreSearch()
+	router.cancelDirectAccessLoop()
 	if a.config.OpenStore == nil || attached.GetIsStorePrivate() {
-		router.isDirectUnavailable.Store(true)
+		router.isDirectAccessUnavailable.Store(true)
 		return
 	}
 	if probe == "" {
@@ -45,26 +45,26 @@ func (a *Agent) startStoreSearch(attached *workpb.Attached, probe string) {
 	}
 
 	searchCtx, cancel := context.WithCancel(a.ctx)
-	router.cancelStoreSearch = cancel
+	router.cancelDirectAccessLoop = cancel
 	address := attached.GetStoreAddress()
-	go a.runStoreSearch(searchCtx, address, probe, router.storesByAddress[address])
+	go a.runDirectStoreAccessLoop(searchCtx, address, probe, router.storesByAddress[address])
 }
 
 // storeSearchInterval is the pause between two tries to access the store directly.
 const storeSearchInterval = time.Minute
 
-// runStoreSearch tries to access the coordinator's store directly, whenever the worker lacks direct access, until
+// runDirectStoreAccessLoop tries to access the coordinator's store directly, whenever the worker lacks direct access, until
 // searchCtx ends. opened is the store if an earlier search has opened it, and otherwise nil. The agent doesn't wait for
-// runStoreSearch at exit, because a file system may hang.
-func (a *Agent) runStoreSearch(searchCtx context.Context, address, probe string, opened store.Store) {
+// runDirectStoreAccessLoop at exit, because a file system may hang.
+func (a *Agent) runDirectStoreAccessLoop(searchCtx context.Context, address, probe string, opened store.Store) {
 	isFirstTry := true
 	// checkDirectAccess opens the store if necessary. The store stays open for later tries, even if a check fails.
 	checkDirectAccess := func() (err error) {
-		if err := checkFolderHasProbe(address, probe); err != nil {
+		if err := checkFolderHasProbeObject(address, probe); err != nil {
 			return err
 		}
 		if isFirstTry && a.isInDataRoot(address) {
-			a.log.Warn("the coordinator's store is in a data folder, where every job can read the results of other jobs: move it", "store", address)
+			a.logger.Warn("the coordinator's store is in a data folder, where every job can read the results of other jobs: move it", "store", address)
 		}
 		if opened == nil {
 			opened, err = a.config.OpenStore(a.ctx, address)
@@ -75,7 +75,7 @@ func (a *Agent) runStoreSearch(searchCtx context.Context, address, probe string,
 				return err
 			}
 		}
-		if err := checkStoreHasProbe(a.ctx, opened, probe); err != nil {
+		if err := checkStoreHasProbeObject(a.ctx, opened, probe); err != nil {
 			return err
 		}
 		return checkStoreWritable(a.ctx, opened, probe+"-"+a.config.Name)
@@ -84,8 +84,8 @@ func (a *Agent) runStoreSearch(searchCtx context.Context, address, probe string,
 	logLevel := slog.LevelInfo
 	for {
 		if err := checkDirectAccess(); err != nil {
-			a.storeRouter.isDirectUnavailable.Store(true)
-			a.log.Log(a.ctx, logLevel, "outputs go through the coordinator", "store", address, "reason", err)
+			a.storeRouter.isDirectAccessUnavailable.Store(true)
+			a.logger.Log(a.ctx, logLevel, "outputs go through the coordinator", "store", address, "reason", err)
 		} else {
 			a.useDirectStoreUntilFailure(searchCtx, opened)
 		}
@@ -108,7 +108,7 @@ func (a *Agent) useDirectStoreUntilFailure(searchCtx context.Context, opened sto
 	direct := &remote.Fallback{Direct: opened, Relay: a.storeRouter.coordinatorStore}
 	direct.OnFault = func(err error) {
 		if wasInUse := a.storeRouter.directStore.CompareAndSwap(direct, nil); wasInUse {
-			a.log.Warn("direct access to the store has failed, so outputs go through the coordinator", "error", err)
+			a.logger.Warn("direct access to the store has failed, so outputs go through the coordinator", "error", err)
 		}
 		stop()
 	}
@@ -116,8 +116,8 @@ func (a *Agent) useDirectStoreUntilFailure(searchCtx context.Context, opened sto
 	a.runLocked(func() {
 		if searchCtx.Err() == nil {
 			a.storeRouter.directStore.Store(direct)
-			a.storeRouter.isDirectUnavailable.Store(false)
-			a.log.Debug("outputs go directly to the store")
+			a.storeRouter.isDirectAccessUnavailable.Store(false)
+			a.logger.Debug("outputs go directly to the store")
 		}
 	})
 	<-directCtx.Done()
@@ -132,9 +132,9 @@ func (a *Agent) isInDataRoot(address string) bool {
 	return err == nil
 }
 
-// checkFolderHasProbe returns an error if a store's folder lacks the coordinator's probe object. The check comes before
+// checkFolderHasProbeObject returns an error if a store's folder lacks the coordinator's probe object. The check comes before
 // the store is opened, because opening it would write into the wrong folder.
-func checkFolderHasProbe(address, probe string) error {
+func checkFolderHasProbeObject(address, probe string) error {
 	switch {
 	case location.IsURL(address):
 		return nil
@@ -148,7 +148,7 @@ func checkFolderHasProbe(address, probe string) error {
 // maxProbeBytes limits the size of a probe, in bytes.
 const maxProbeBytes = 1 << 10
 
-func checkStoreHasProbe(ctx context.Context, s store.Store, probe string) error {
+func checkStoreHasProbeObject(ctx context.Context, s store.Store, probe string) error {
 	object, err := s.Read(ctx, probe, 0, maxProbeBytes)
 	if err != nil {
 		return err

@@ -48,7 +48,7 @@ func startUpload(t *testing.T) *uploadFixture {
 	})
 	t.Cleanup(h.stop)
 	t.Cleanup(func() { close(u.tryResults) })
-	h.SetLinkClock(func() time.Time { return time.Unix(1, u.elapsedNanos.Load()) })
+	h.SetDataConnClock(func() time.Time { return time.Unix(1, u.elapsedNanos.Load()) })
 	awaitRequest(t, b, matchAttach)
 	b.responses <- attachedResponse()
 	grant := commandGrant(1, "sh", "-c", `echo >>"$0"; seq 1000000`, u.startLogPath)

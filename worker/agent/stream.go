@@ -70,7 +70,7 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 		SnapshotTable: func(
 			ctx context.Context, attempt *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output,
 		) error {
-			return (&sideTableStep{agent: a, job: job, plannedStep: step}).writeTableSnapshot(ctx, attempt, t, to)
+			return (&tableLoadingStep{agent: a, job: job, plannedStep: step}).writeTableSnapshot(ctx, attempt, t, to)
 		},
 		Grow: func(ctx context.Context, columns []*workpb.Column) (*workpb.StreamStep, error) {
 			files := a.runner.Uploads.Of(ctx, job)
@@ -80,9 +80,11 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 		Source: func() (sources.Source, error) {
 			return a.openStreamSource(context.Background(), job.GetSpec().GetSource(), acceptsInputs)
 		},
-		Sink:   func() (sink.Sink, error) { return a.streamSink(job) },
-		Accept: func(ctx context.Context) (io.ReadWriteCloser, error) { return a.acceptExecutor(ctx, job.GetJob()) },
-		Dial:   func(ctx context.Context) (io.ReadWriteCloser, error) { return a.dialDriver(ctx, job.GetJob()) },
+		Sink: func() (sink.Sink, error) { return a.streamSink(job) },
+		Accept: func(ctx context.Context) (io.ReadWriteCloser, error) {
+			return a.acceptStreamExecutor(ctx, job.GetJob())
+		},
+		Dial: func(ctx context.Context) (io.ReadWriteCloser, error) { return a.dialStreamDriver(ctx, job.GetJob()) },
 	})
 }
 
@@ -107,7 +109,7 @@ func (a *Agent) openStreamSource(ctx context.Context, spec *pb.Source, acceptsIn
 
 // jobSink returns a job's sink; nil if the result goes to the client.
 func (a *Agent) jobSink(job *workpb.JobContext) sink.Sink {
-	env := connector.Env{Roots: a.config.DataRoots, Network: a.config.NetworkRules, Log: a.log}
+	env := connector.Env{Roots: a.config.DataRoots, Network: a.config.NetworkRules, Log: a.logger}
 	if a.config.Console.isDryRun() {
 		env.DryRun = a.config.Console.Results.To
 	}
@@ -151,7 +153,7 @@ func (a *Agent) sampleStreamStart(ctx context.Context, spec *pb.JobSpec) (*plann
 		}
 	}
 
-	warnTimer := time.AfterFunc(firstRecordWarningDelay, func() { a.log.Warn("waiting for the first input record") })
+	warnTimer := time.AfterFunc(firstRecordWarningDelay, func() { a.logger.Warn("waiting for the first input record") })
 	text, name, err := input.Sample(ctx)
 	warnTimer.Stop()
 	if err != nil {

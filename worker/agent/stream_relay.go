@@ -17,7 +17,7 @@ import (
 )
 
 // A stream has one driver, which reads its input, and executors on any worker, which run its stateless steps. Each
-// executor needs a connection to the driver: the driver calls acceptExecutor, and the executor calls dialDriver. If
+// executor needs a connection to the driver: the driver calls acceptStreamExecutor, and the executor calls dialStreamDriver. If
 // both are on this worker, they are joined by an in-memory pipe. Otherwise both call the coordinator's relay, which
 // forwards the bytes between them.
 
@@ -28,11 +28,11 @@ const (
 	relayRetryDelay = 200 * time.Millisecond
 )
 
-// acceptExecutor waits for the next executor to connect to a stream's driver on this worker. It fails only when ctx
+// acceptStreamExecutor waits for the next executor to connect to a stream's driver on this worker. It fails only when ctx
 // ends. It accepts no executor while the driver has no lease, because the stream may have moved to another worker.
-func (a *Agent) acceptExecutor(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
+func (a *Agent) acceptStreamExecutor(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
 	for ctx.Err() == nil {
-		driver := a.prepareLocalDriver(job)
+		driver := a.prepareLocalStreamDriver(job)
 		if driver == nil {
 			sleepUnlessCancelled(ctx, driverPollInterval)
 			continue
@@ -54,14 +54,14 @@ func (a *Agent) acceptExecutorDuringLease(ctx context.Context, driver *activeAtt
 		for a.storeRouter != nil && ctx.Err() == nil {
 			conn, _ := a.connectViaRelay(ctx, a.runner.LeaseProof(driver.lease)) // it logs the error, and pauses
 			if conn != nil {
-				handConnToDriver(ctx, conn, relayed, nil)
+				passConnToStreamDriver(ctx, conn, relayed, nil)
 				return
 			}
 		}
 	}()
 
 	select {
-	case conn = <-driver.executorConns:
+	case conn = <-driver.streamExecutorConns:
 	case conn = <-relayed:
 	case <-driver.ctx.Done():
 	case <-ctx.Done():
@@ -69,15 +69,15 @@ func (a *Agent) acceptExecutorDuringLease(ctx context.Context, driver *activeAtt
 	return conn
 }
 
-// dialDriver connects an executor to its stream's driver. It retries until the attempt's context ends, or the link to
+// dialStreamDriver connects an executor to its stream's driver. It retries until the attempt's context ends, or the link to
 // the coordinator is given up.
-func (a *Agent) dialDriver(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
+func (a *Agent) dialStreamDriver(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
 	for ctx.Err() == nil {
-		driver := a.prepareLocalDriver(job)
+		driver := a.prepareLocalStreamDriver(job)
 		switch {
 		case driver != nil:
 			near, far := net.Pipe()
-			accepted := handConnToDriver(ctx, far, driver.executorConns, driver.ctx.Done())
+			accepted := passConnToStreamDriver(ctx, far, driver.streamExecutorConns, driver.ctx.Done())
 			if accepted {
 				return near, nil
 			}
@@ -94,16 +94,16 @@ func (a *Agent) dialDriver(ctx context.Context, job uint64) (io.ReadWriteCloser,
 	return nil, context.Cause(ctx)
 }
 
-// prepareLocalDriver returns the attempt that runs a job's driver on this worker, or nil. It creates the attempt's
-// executorConns if necessary.
-func (a *Agent) prepareLocalDriver(job uint64) *activeAttempt {
+// prepareLocalStreamDriver returns the attempt that runs a job's driver on this worker, or nil. It creates the attempt's
+// streamExecutorConns if necessary.
+func (a *Agent) prepareLocalStreamDriver(job uint64) *activeAttempt {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, active := range a.attemptsByFence {
 		isDriver := active.lease.GetRange().GetJob() == job && active.lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS
 		if isDriver && active.ctx.Err() == nil {
-			if active.executorConns == nil {
-				active.executorConns = make(chan io.ReadWriteCloser)
+			if active.streamExecutorConns == nil {
+				active.streamExecutorConns = make(chan io.ReadWriteCloser)
 			}
 			return active
 		}
@@ -114,7 +114,7 @@ func (a *Agent) prepareLocalDriver(job uint64) *activeAttempt {
 // connectViaRelay waits until the coordinator connects a driver with an executor. After a failure it pauses, and
 // returns the error. The call uses the data connection, so it doesn't delay heartbeats.
 func (a *Agent) connectViaRelay(ctx context.Context, lease *workpb.LeaseProof) (conn io.ReadWriteCloser, err error) {
-	err = a.storeRouter.dataLink.Retry(ctx, func(coordinator grpc.ClientConnInterface) (err error) {
+	err = a.storeRouter.coordinatorDataConn.Retry(ctx, func(coordinator grpc.ClientConnInterface) (err error) {
 		conn, err = relay.Connect(ctx, coordinator, lease)
 		return err
 	})
@@ -122,19 +122,19 @@ func (a *Agent) connectViaRelay(ctx context.Context, lease *workpb.LeaseProof) (
 		return conn, err
 	}
 
-	log := a.log.Debug
+	log := a.logger.Debug
 	// Warn only about this error. Other failures are transient, or the session reports them.
 	if api.CodeOf(err) == api.Full {
-		log = a.log.Warn
+		log = a.logger.Warn
 	}
 	log("a stream's driver and executor could not be connected", "job", lease.GetRange().GetJob(), "error", err)
 	sleepUnlessCancelled(ctx, relayRetryDelay)
 	return conn, err
 }
 
-// handConnToDriver hands a connection to a driver, and reports whether the driver took it. If driverDone is closed or
+// passConnToStreamDriver hands a connection to a driver, and reports whether the driver took it. If driverDone is closed or
 // ctx ends first, it closes the connection.
-func handConnToDriver(ctx context.Context, conn io.ReadWriteCloser, driver chan<- io.ReadWriteCloser, driverDone <-chan struct{}) bool {
+func passConnToStreamDriver(ctx context.Context, conn io.ReadWriteCloser, driver chan<- io.ReadWriteCloser, driverDone <-chan struct{}) bool {
 	select {
 	case driver <- conn:
 		return true

@@ -47,10 +47,10 @@ func (a *Agent) verifiesOwnPlans() bool {
 	return inTest && a.config.DataRoots.Origin() == nil && !a.config.Console.onlyPrintsCommands()
 }
 
-// verifiedContext is a job's context that has passed verifyJobContext.
-type verifiedContext struct {
-	digest string
-	scope  *source.Scope
+// verifiedJobContext is a job's context that has passed verifyJobContext.
+type verifiedJobContext struct {
+	digest            string
+	allowedInputScope *source.Scope
 }
 
 // maxVerifiedContextsPerJob is how many verified contexts are cached for each job. One isn't enough, because each stage
@@ -61,10 +61,10 @@ const maxVerifiedContextsPerJob = 16
 // the scope that the stage's input files must lie in.
 func (a *Agent) verifyJobContext(ctx context.Context, job *workpb.JobContext) (*source.Scope, error) {
 	cached, _ := a.verifiedContextsByJob.Load(job.GetJob())
-	latest, _ := cached.([]verifiedContext)
+	latest, _ := cached.([]verifiedJobContext)
 	for _, v := range latest {
 		if v.digest == job.GetDigest() {
-			return v.scope, nil
+			return v.allowedInputScope, nil
 		}
 	}
 
@@ -84,8 +84,8 @@ func (a *Agent) verifyJobContext(ctx context.Context, job *workpb.JobContext) (*
 		return nil, err
 	}
 
-	verified := verifiedContext{digest: job.GetDigest(), scope: scope}
+	verified := verifiedJobContext{digest: job.GetDigest(), allowedInputScope: scope}
 	kept := latest[:min(len(latest), maxVerifiedContextsPerJob-1)]
-	a.verifiedContextsByJob.Store(job.GetJob(), append([]verifiedContext{verified}, kept...))
+	a.verifiedContextsByJob.Store(job.GetJob(), append([]verifiedJobContext{verified}, kept...))
 	return scope, nil
 }

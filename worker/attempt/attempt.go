@@ -58,7 +58,7 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	// The engine reports network waits, damaged data and failed reads through the context.
 	var damage atomic.Pointer[store.Damage]
 	var readFailure atomic.Pointer[processor.Failure]
-	ctx = linkwait.With(ctx, &progress.linkWaitMeter)
+	ctx = linkwait.With(ctx, &progress.networkWaitMeter)
 	ctx = remote.WithLease(ctx, r.LeaseProof(lease))
 	ctx = store.WatchDamage(ctx, &damage)
 	ctx = source.WatchReads(ctx, &readFailure)
@@ -78,18 +78,18 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	}
 
 	// Each of these causes overrides the ones before it.
-	if failed := readFailure.Load(); failed != nil && (err != nil || !toleratesReadFailure(outcome, job)) {
-		err = forbidUncountedRerun(failed, lease, job)
+	if failed := readFailure.Load(); failed != nil && (err != nil || !succeedsDespiteReadFailure(outcome, job)) {
+		err = preventRerunIfNoRetries(failed, lease, job)
 	}
 	if damaged := damage.Load(); damaged != nil {
 		// No retry can repair data in the store, and neither the worker nor a record is at fault.
 		err = processor.Fatal("%v; %s", damaged, store.DamageAdvice)
 	}
-	outcome.LinkWait = progress.linkWaitProto() // recordShuffleStatus adds to it
-	err = recordShuffleStatus(ctx, outcome, damage.Load(), err)
+	outcome.NetworkWait = progress.networkWaitProto() // addShuffleStatusToOutcome adds to it
+	err = addShuffleStatusToOutcome(ctx, outcome, damage.Load(), err)
 
 	outcome.Elapsed = durationpb.New(time.Since(startedAt))
-	if waited := progress.rateWaitNanos.Load(); waited > 0 {
+	if waited := progress.rateLimitWaitNanos.Load(); waited > 0 {
 		outcome.RateWait = durationpb.New(time.Duration(waited))
 	}
 
@@ -106,7 +106,7 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 func (r *Runner) prepareLease(
 	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext,
 ) (*workpb.Lease, *workpb.JobContext, error) {
-	lease, job, err := r.loadOffloadedFields(ctx, lease, job)
+	lease, job, err := r.loadOversizedFieldsFromStore(ctx, lease, job)
 	if err != nil {
 		return lease, job, err
 	}
@@ -153,10 +153,10 @@ func (r *Runner) runLease(
 			return err
 		}
 		if newPlan := outcome.GetPlan(); newPlan != nil { // a step has planned the job again
-			err = versionAndCheckPlan(newPlan)
+			err = stampVersionAndCheckPlan(newPlan)
 		}
 	case pb.LeaseKind_LEASE_KIND_EXECUTE:
-		err = r.runExecutorLease(ctx, lease, job, files, progress)
+		err = r.runStreamExecutorLease(ctx, lease, job, files, progress)
 	case pb.LeaseKind_LEASE_KIND_BISECT:
 		err = r.runBisectLease(ctx, lease, job, files, outcome)
 	case pb.LeaseKind_LEASE_KIND_DEAD_LETTER:

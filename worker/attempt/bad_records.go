@@ -116,7 +116,7 @@ func (r *Runner) runDeadLetterLease(
 	} else if failure.GetFailedInvocation() && note.CallTimedOut.Caused(failure) {
 		progress.addNote(advice.RaiseTimeout(job.GetJobId(), job.GetSpec()))
 	}
-	if isForChangedInput(lease) {
+	if isLeaseForChangedInput(lease) {
 		progress.addNote(note.ItemsChanged.New())
 	}
 
@@ -128,7 +128,7 @@ func (r *Runner) runDeadLetterLease(
 // the record as the program received it: as a file's name, or as a line.
 func buildDeadLetterSample(record source.Record, lease *workpb.Lease, job *workpb.JobContext) *pb.BadRecord {
 	bad := buildBadRecord(record, lease.GetFailure())
-	bad.FailedInvocation = isForFailedInvocation(lease, job)
+	bad.FailedInvocation = isLeaseForFailedInvocation(lease, job)
 	if !bad.FailedInvocation {
 		return bad
 	}
@@ -136,15 +136,15 @@ func buildDeadLetterSample(record source.Record, lease *workpb.Lease, job *workp
 	isFile := isForFailedFileInvocation(lease, job) || job.GetPlan().GetFormat() == pb.Format_FORMAT_FILES
 	if splits := lease.GetSplits(); isFile && len(splits) > 0 {
 		bad.Record = format.Excerpt([]byte(redactedFileName(splits[0].GetSource())), protocol.MaxBadRecordBytes)
-	} else if isCutByUpstreamRecords(job) {
-		bad.Record = format.Excerpt(unwrapLineRecord(record.Start), protocol.MaxBadRecordBytes)
+	} else if isBatchedByUpstreamRecords(job) {
+		bad.Record = format.Excerpt(extractLineColumn(record.Start), protocol.MaxBadRecordBytes)
 	}
 	return bad
 }
 
-// unwrapLineRecord returns the text of a stored record whose only column is "line". It returns any other record
+// extractLineColumn returns the text of a stored record whose only column is "line". It returns any other record
 // unchanged.
-func unwrapLineRecord(record []byte) []byte {
+func extractLineColumn(record []byte) []byte {
 	var columns map[string]any
 	if err := json.Unmarshal(record, &columns); err != nil {
 		return record
@@ -180,19 +180,21 @@ func hasOutputFilePerInput(job *workpb.JobContext) bool {
 	return jobspec.HasFilePerInput(job.GetSpec())
 }
 
-// isForFailedInvocation reports whether a lease deals with a failed invocation of a program, whose input is to be
+// isLeaseForFailedInvocation reports whether a lease deals with a failed invocation of a program, whose input is to be
 // dead-lettered.
-func isForFailedInvocation(lease *workpb.Lease, job *workpb.JobContext) bool {
+func isLeaseForFailedInvocation(lease *workpb.Lease, job *workpb.JobContext) bool {
 	return lease.GetFailure().GetFailedInvocation() && job.GetStage().GetInvocations() != nil
 }
 
-// isForFailedFileInvocation is like isForFailedInvocation, but also requires that the invocation's input is a whole
+// isForFailedFileInvocation is like isLeaseForFailedInvocation, but also requires that the invocation's input is a whole
 // file.
 func isForFailedFileInvocation(lease *workpb.Lease, job *workpb.JobContext) bool {
 	stage := job.GetStage()
-	return isForFailedInvocation(lease, job) && stage.GetInvocations().GetOfItems() && stage.GetCut().GetWholeFiles()
+	return isLeaseForFailedInvocation(lease, job) && stage.GetInvocations().GetOfItems() && stage.GetCut().GetWholeFiles()
 }
 
-// isForChangedInput reports whether a lease dead-letters items because their input has changed; see
+// isLeaseForChangedInput reports whether a lease dead-letters items because their input has changed; see
 // protocol.LeavesChangedItems.
-func isForChangedInput(lease *workpb.Lease) bool { return note.InputChanged.Caused(lease.GetFailure()) }
+func isLeaseForChangedInput(lease *workpb.Lease) bool {
+	return note.InputChanged.Caused(lease.GetFailure())
+}

@@ -137,7 +137,7 @@ func TestDeadLetter_BisectFindsFailingRecord(t *testing.T) {
 }
 
 // A failed batch without records can't be fixed by dead-lettering records.
-func TestDeadLetter_EmptyBatchIsFatal(t *testing.T) {
+func TestDeadLetter_FailedBatchWithoutRecordsIsFatal(t *testing.T) {
 	b := newRunnerFixture(t)
 	c := newJobContext(commandStep("false"))
 	o := b.runLease(c, b.useInputFile(c, "a.txt", ""), withKindAndFailure(pb.LeaseKind_LEASE_KIND_DEAD_LETTER, &pb.Failure{Message: "it failed"}))

@@ -30,12 +30,12 @@ type batchRun struct {
 	progress *ProgressTracker
 	outcome  *workpb.Outcome
 
-	stepAttempt         processor.Attempt
-	outputCounter       recordCounter
-	deadLetters         deadLetterWriter
-	widenings           wideningCollector
-	repeatedRecordCount int64 // the number of records that were called more than once
-	hadNothingToDo      bool  // a step has returned processor.ErrNothingToDo
+	stepAttempt             processor.Attempt
+	outputCounter           recordCounter
+	deadLetters             deadLetterWriter
+	typeMismatches          typeMismatchCollector
+	recordsCalledAgainCount int64 // the number of records that were called more than once
+	hadNothingToDo          bool  // a step has returned processor.ErrNothingToDo
 
 	tempDirOnce sync.Once
 	tempDirPath string // empty until a step asks for the folder
@@ -100,13 +100,13 @@ func (b *batchRun) initStepAttempt(files *uploads.Files, reads []processor.Read)
 func (b *batchRun) awaitRatePermit(ctx context.Context, step uint32) error {
 	began := time.Now()
 	err := b.runner.AwaitRatePermit(ctx, b.job.GetJob(), step)
-	b.progress.rateWaitNanos.Add(int64(time.Since(began)))
+	b.progress.rateLimitWaitNanos.Add(int64(time.Since(began)))
 	return err
 }
 
 // skipBadRecord sends a record to the dead letters. It fails if the job allows no more bad records.
 func (b *batchRun) skipBadRecord(bad *processor.BadRecord) error {
-	if b.widenings.tryWidenFor(bad) {
+	if b.typeMismatches.tryWidenColumnTypesFor(bad) {
 		// The job will restart with wider types. Keep reading, because the rest of the batch may need even wider
 		// ones.
 		return nil
@@ -148,9 +148,9 @@ func (b *batchRun) removeTempDir() {
 	}
 }
 
-// handleSourceNote records a note from the source's reader. If the note explains why the reader is waiting, it is
+// recordOrLogReaderNote records a note from the source's reader. If the note explains why the reader is waiting, it is
 // logged instead, because a recorded note reaches the user only when the batch ends.
-func (b *batchRun) handleSourceNote(n *pb.Note) {
+func (b *batchRun) recordOrLogReaderNote(n *pb.Note) {
 	if note.WaitingForTransactions.Is(n) {
 		b.logProgramOutput([]byte(n.GetText() + "\n"))
 		return

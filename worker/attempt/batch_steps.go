@@ -21,7 +21,7 @@ func (b *batchRun) runSteps(ctx context.Context, links []chain.Link, in processo
 
 	// In a traced lease, reading and processing get overlapping spans.
 	if _, readSpan := telemetry.StartChildSpan(ctx, "read"); readSpan.IsRecording() {
-		lastReadAt := b.trackLastRead()
+		lastReadAt := b.trackLastInputReadTime()
 		defer func() { readSpan.End(trace.WithTimestamp(*lastReadAt.Load())) }()
 	}
 	ctx, processSpan := telemetry.StartChildSpan(ctx, "process")
@@ -44,8 +44,8 @@ func (b *batchRun) runSteps(ctx context.Context, links []chain.Link, in processo
 	return err
 }
 
-// trackLastRead wraps the callback through which the steps count their input, so that each read updates the result.
-func (b *batchRun) trackLastRead() (lastReadAt *atomic.Pointer[time.Time]) {
+// trackLastInputReadTime wraps the callback through which the steps count their input, so that each read updates the result.
+func (b *batchRun) trackLastInputReadTime() (lastReadAt *atomic.Pointer[time.Time]) {
 	lastReadAt = new(atomic.Pointer[time.Time])
 	lastReadAt.Store(new(time.Now()))
 

@@ -26,14 +26,14 @@ import (
 //
 // In both cases, the reader has usually read beyond the last record that belongs to the batch. The step that makes the
 // calls therefore counts the records in place of the reader, and unreadable records are held back until
-// finalizeStopAndCounts knows which of them come before the end. The steps identify a record by a processor.Mark,
+// recordEarlyStopAndInputCounts knows which of them come before the end. The steps identify a record by a processor.Mark,
 // which locateRecord translates into a position in the batch's range.
 
-// callBatchRun is the state of a batch that calls the user's code for each record.
-type callBatchRun struct {
+// perRecordCallBatch is the state of a batch that calls the user's code for each record.
+type perRecordCallBatch struct {
 	*batchRun
-	sourceReader *source.Reader
-	stopPosition source.Located // the record before which the batch has stopped
+	sourceReader      *source.Reader
+	earlyStopPosition source.Located // the record before which the batch has stopped
 
 	mu                sync.Mutex
 	unreadableRecords []*processor.BadRecord
@@ -47,22 +47,22 @@ type locatedRecord struct {
 	source.Located
 }
 
-// runCallSteps runs the steps. It adds their timing to the outcome, and the position at which the batch has stopped, if
+// runStepsAndTrackCalls runs the steps. It adds their timing to the outcome, and the position at which the batch has stopped, if
 // any.
-func (c *callBatchRun) runCallSteps(
+func (c *perRecordCallBatch) runStepsAndTrackCalls(
 	ctx context.Context, instantFailureStreak *atomic.Int64, links []chain.Link, in processor.Input, out processor.Output,
 ) error {
 	startedAt := time.Now()
 	limits := jobspec.AllLimits(c.job.GetSpec())
-	rules := c.buildCallRules(ctx, limits, instantFailureStreak)
+	rules := c.buildRetryAndStopRules(ctx, limits, instantFailureStreak)
 	calls := processor.NewCalls(rules)
 	c.progress.callTracker.Store(calls)
 	c.stepAttempt.Calls = calls.Later()
 	if rules.MayStop {
-		links = c.makeChainStoppable(links, int(c.job.GetStage().GetCalls().GetStep()), calls)
+		links = c.allowStepsToStopEarly(links, int(c.job.GetStage().GetCalls().GetStep()), calls)
 	}
 
-	err := c.runSteps(ctx, c.withPerStepCallRules(links, limits), in, out)
+	err := c.runSteps(ctx, c.withPerStepTimeoutAndRetries(links, limits), in, out)
 	c.disableRecordReturn()
 
 	// Retries are reported even if the batch has failed.
@@ -90,21 +90,21 @@ func (c *callBatchRun) runCallSteps(
 		c.outcome.SeekTime = durationpb.New(report.Began.Sub(startedAt) - report.LoadingFirst)
 	}
 
-	c.repeatedRecordCount = report.Repeated
+	c.recordsCalledAgainCount = report.Repeated
 	usedUpRetries := report.Failure != nil && report.Postponed == nil && rules.Retries > 0
 	if usedUpRetries {
 		// Leave out the failed record. It is counted as repeated later, when it is dead-lettered.
-		c.repeatedRecordCount = max(c.repeatedRecordCount-1, 0)
+		c.recordsCalledAgainCount = max(c.recordsCalledAgainCount-1, 0)
 	}
 
 	if !rules.MayStop {
 		return nil
 	}
-	return c.finalizeStopAndCounts(report, in)
+	return c.recordEarlyStopAndInputCounts(report, in)
 }
 
-// buildCallRules returns the rules for retrying calls and for ending early, as the plan and the lease specify them.
-func (c *callBatchRun) buildCallRules(
+// buildRetryAndStopRules returns the rules for retrying calls and for ending early, as the plan and the lease specify them.
+func (c *perRecordCallBatch) buildRetryAndStopRules(
 	ctx context.Context, limits jobspec.StepLimits, instantFailureStreak *atomic.Int64,
 ) processor.CallRules {
 	planned := c.job.GetStage().GetCalls()
@@ -115,9 +115,9 @@ func (c *callBatchRun) buildCallRules(
 		MayPostpone:       c.lease.GetMayPostponeRetry(),
 		HasSuccessfulCall: c.lease.GetHasSuccessfulCall(),
 		Futile:            instantFailureStreak,
-		For:               c.lease.GetCallStartWindow().AsDuration(),
+		For:               c.lease.GetTimeLimitForNewCalls().AsDuration(),
 		MayStop:           planned.GetMayStop() && c.sourceReader.MayLocate(c.lease.GetSplits()),
-		Locate:            func(mark processor.Mark) bool { return c.trySetStopPosition(ctx, mark) },
+		Locate:            func(mark processor.Mark) bool { return c.trySetEarlyStopPosition(ctx, mark) },
 	}
 
 	if c.lease.GetMayReturnRecords() {
@@ -130,15 +130,15 @@ func (c *callBatchRun) buildCallRules(
 	return rules
 }
 
-// trySetStopPosition finds the position of the record at mark, and stores it in c.stopPosition. It reports whether the
+// trySetEarlyStopPosition finds the position of the record at mark, and stores it in c.stopPosition. It reports whether the
 // record has a position of its own. It ignores read errors, because the batch's own reader reports them.
-func (c *callBatchRun) trySetStopPosition(ctx context.Context, mark processor.Mark) bool {
+func (c *perRecordCallBatch) trySetEarlyStopPosition(ctx context.Context, mark processor.Mark) bool {
 	var err error
-	c.stopPosition, err = c.locateRecord(ctx, mark)
+	c.earlyStopPosition, err = c.locateRecord(ctx, mark)
 	return err == nil
 }
 
-func (c *callBatchRun) locateRecord(ctx context.Context, mark processor.Mark) (source.Located, error) {
+func (c *perRecordCallBatch) locateRecord(ctx context.Context, mark processor.Mark) (source.Located, error) {
 	if splits := c.lease.GetSplits(); len(splits) > 0 {
 		return c.sourceReader.Locate(ctx, splits, mark)
 	}
@@ -147,7 +147,7 @@ func (c *callBatchRun) locateRecord(ctx context.Context, mark processor.Mark) (s
 
 // tryReturnRecordsAfter gives the part of the batch's range after a record back to the coordinator. It reports whether
 // it has given back any positions.
-func (c *callBatchRun) tryReturnRecordsAfter(ctx context.Context, last processor.Mark) bool {
+func (c *perRecordCallBatch) tryReturnRecordsAfter(ctx context.Context, last processor.Mark) bool {
 	at, err := c.locateRecord(ctx, last)
 	from := c.lease.GetRange().GetFrom() + at.To
 
@@ -160,23 +160,23 @@ func (c *callBatchRun) tryReturnRecordsAfter(ctx context.Context, last processor
 	c.lastKeptRecord = &locatedRecord{Mark: last, Located: at}
 	c.outcome.ReturnedFrom = from
 	c.progress.returnedFromPosition.Store(from)
-	if c.progress.OnUrgentProgress != nil {
-		c.progress.OnUrgentProgress()
+	if c.progress.RequestImmediateReport != nil {
+		c.progress.RequestImmediateReport()
 	}
 	return true
 }
 
 // disableRecordReturn makes later calls of tryReturnRecordsAfter fail. Otherwise an abandoned step could still change
 // the outcome.
-func (c *callBatchRun) disableRecordReturn() {
+func (c *perRecordCallBatch) disableRecordReturn() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stepsEnded = true
 }
 
-// makeChainStoppable returns a copy of links that lets the batch stop early. The step at callerIndex makes the calls
+// allowStepsToStopEarly returns a copy of links that lets the batch stop early. The step at callerIndex makes the calls
 // and decides where to stop, so it takes over the counting of records from the steps before it.
-func (c *callBatchRun) makeChainStoppable(links []chain.Link, callerIndex int, calls *processor.Calls) []chain.Link {
+func (c *perRecordCallBatch) allowStepsToStopEarly(links []chain.Link, callerIndex int, calls *processor.Calls) []chain.Link {
 	links = slices.Clone(links)
 	for i := range links[:callerIndex] {
 		links[i].Stops = true
@@ -209,7 +209,7 @@ func (s attemptOverrideStep) Run(ctx context.Context, a *processor.Attempt, in p
 }
 
 // deferUnreadableRecord saves a record that could not be read, until it is known whether it belongs to the batch.
-func (c *callBatchRun) deferUnreadableRecord(bad *processor.BadRecord) error {
+func (c *perRecordCallBatch) deferUnreadableRecord(bad *processor.BadRecord) error {
 	own := *bad
 	own.Record = slices.Clone(bad.Record)
 	c.mu.Lock()
@@ -218,9 +218,9 @@ func (c *callBatchRun) deferUnreadableRecord(bad *processor.BadRecord) error {
 	return nil
 }
 
-// finalizeStopAndCounts adds the early stop, if any, to the outcome, and counts the batch's input bytes and unreadable
+// recordEarlyStopAndInputCounts adds the early stop, if any, to the outcome, and counts the batch's input bytes and unreadable
 // records. If the batch has stopped early or returned records, it counts only up to that point.
-func (c *callBatchRun) finalizeStopAndCounts(report processor.CallReport, in processor.Input) error {
+func (c *perRecordCallBatch) recordEarlyStopAndInputCounts(report processor.CallReport, in processor.Input) error {
 	splits := c.lease.GetSplits()
 	var bytes int64
 	for _, part := range in.Parts {
@@ -230,15 +230,15 @@ func (c *callBatchRun) finalizeStopAndCounts(report processor.CallReport, in pro
 	if kept := c.lastKeptRecord; kept != nil {
 		bytes = kept.BytesTo
 		if len(splits) > 0 {
-			c.dropUnreadableFrom(kept.Mark, splits[kept.Split+1:])
+			c.dropUnreadableRecordsFrom(kept.Mark, splits[kept.Split+1:])
 		}
 	}
 
 	if report.Stop != nil {
-		at := c.stopPosition
+		at := c.earlyStopPosition
 		bytes = at.BytesBefore
 		if len(splits) > 0 {
-			c.dropUnreadableFrom(*report.Stop, splits[at.Split+1:])
+			c.dropUnreadableRecordsFrom(*report.Stop, splits[at.Split+1:])
 		}
 
 		start := c.lease.GetRange().GetFrom()
@@ -259,9 +259,9 @@ func (c *callBatchRun) finalizeStopAndCounts(report processor.CallReport, in pro
 	return nil
 }
 
-// dropUnreadableFrom drops the unreadable records at or after a mark, except those whose offset is unknown. laterSplits
+// dropUnreadableRecordsFrom drops the unreadable records at or after a mark, except those whose offset is unknown. laterSplits
 // are the splits that follow the split with the mark.
-func (c *callBatchRun) dropUnreadableFrom(mark processor.Mark, laterSplits []*workpb.Split) {
+func (c *perRecordCallBatch) dropUnreadableRecordsFrom(mark processor.Mark, laterSplits []*workpb.Split) {
 	laterFiles := map[string]bool{}
 	for _, s := range laterSplits {
 		laterFiles[s.GetSource().Place()] = true

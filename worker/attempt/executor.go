@@ -9,11 +9,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// runExecutorLease runs one of a stream's executors. A stream has one driver, which reads the input and commits the
+// runStreamExecutorLease runs one of a stream's executors. A stream has one driver, which reads the input and commits the
 // output, and any number of executors, which run the stateless steps for it. An executor receives its records from the
 // driver and sends back its results, counts and bad records, so it has no input or output of its own and adds nothing
 // to the outcome.
-func (r *Runner) runExecutorLease(
+func (r *Runner) runStreamExecutorLease(
 	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, progress *ProgressTracker,
 ) error {
 	if steps := job.GetStage().GetSteps(); len(steps) != 1 || steps[0].GetStream() == nil {

@@ -148,10 +148,10 @@ func (r *Runner) recoverTempFolder(ctx context.Context, err error, generation in
 	return errors.Join(err, recoverErr)
 }
 
-// forbidUncountedRerun changes a failure's class from INELIGIBLE to UNAVAILABLE if the batch allows no retries. The
+// preventRerunIfNoRetries changes a failure's class from INELIGIBLE to UNAVAILABLE if the batch allows no retries. The
 // failure then uses up the batch's only attempt. With INELIGIBLE, the ledger would assume that the batch's program has
 // not started, and would run the batch again on another worker.
-func forbidUncountedRerun(failed *processor.Failure, lease *workpb.Lease, job *workpb.JobContext) *processor.Failure {
+func preventRerunIfNoRetries(failed *processor.Failure, lease *workpb.Lease, job *workpb.JobContext) *processor.Failure {
 	retries := jobspec.AllLimits(job.GetSpec()).OfBatches(job.GetStage()).Retries
 	noRetries := retries != nil && *retries == 0
 	runsAtMostOnce := noRetries && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS
@@ -161,10 +161,10 @@ func forbidUncountedRerun(failed *processor.Failure, lease *workpb.Lease, job *w
 	return failed
 }
 
-// toleratesReadFailure reports whether an attempt still counts as a success after the read of an object has failed.
+// succeedsDespiteReadFailure reports whether an attempt still counts as a success after the read of an object has failed.
 // There are two such cases. A batch of calls may have stopped before it needed that object. A stream keeps using the
 // previous version of its table.
-func toleratesReadFailure(outcome *workpb.Outcome, job *workpb.JobContext) bool {
+func succeedsDespiteReadFailure(outcome *workpb.Outcome, job *workpb.JobContext) bool {
 	stop := outcome.GetEarlyStop()
 	stoppedWithoutFailure := stop != nil && stop.GetFailure() == nil
 	isStream := job.GetStage().GetCut().GetSerial()

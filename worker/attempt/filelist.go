@@ -17,10 +17,10 @@ import (
 // split of each batch, and the attempt that runs the batch reads the rest from the list. Other fields that are too
 // large to send are loaded from the store in a similar way; see package overflow.
 
-// offloadFileList moves the fragments of a large plan into the store, if the coordinator allows it.
-func (r *Runner) offloadFileList(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, plan *workpb.Plan) (err error) {
+// moveLargeFileListToStore moves the fragments of a large plan into the store, if the coordinator allows it.
+func (r *Runner) moveLargeFileListToStore(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, plan *workpb.Plan) (err error) {
 	if job.GetFileList() != nil {
-		plan.Fragments, err = r.filterListedFiles(ctx, job.GetFileList(), plan.GetFragments())
+		plan.Fragments, err = r.dropFilesNotInList(ctx, job.GetFileList(), plan.GetFragments())
 		if err != nil {
 			return err
 		}
@@ -37,10 +37,10 @@ func (r *Runner) offloadFileList(ctx context.Context, lease *workpb.Lease, job *
 	return err
 }
 
-// filterListedFiles removes from found the files that are not in the job's file list, because they were added later. If
+// dropFilesNotInList removes from found the files that are not in the job's file list, because they were added later. If
 // no listed file has changed, the remaining files have the same hash as the list. The coordinator compares the
 // hashes.
-func (r *Runner) filterListedFiles(ctx context.Context, list *workpb.FileList, found []*workpb.Fragment) ([]*workpb.Fragment, error) {
+func (r *Runner) dropFilesNotInList(ctx context.Context, list *workpb.FileList, found []*workpb.Fragment) ([]*workpb.Fragment, error) {
 	var kept []*workpb.Fragment
 	for listed, err := range r.fileListReader.From(ctx, list, 0) {
 		if err != nil {
@@ -60,12 +60,12 @@ func (r *Runner) filterListedFiles(ctx context.Context, list *workpb.FileList, f
 	return kept, nil
 }
 
-// loadOffloadedFields returns a lease and its job's context with all their fields, including those that were too large
+// loadOversizedFieldsFromStore returns a lease and its job's context with all their fields, including those that were too large
 // to send. If it fails, it returns what it has loaded so far.
-func (r *Runner) loadOffloadedFields(
+func (r *Runner) loadOversizedFieldsFromStore(
 	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext,
 ) (*workpb.Lease, *workpb.JobContext, error) {
-	job, err := r.overflowReader.Context(ctx, job)
+	job, err := r.oversizedFieldReader.Context(ctx, job)
 	if err != nil {
 		return lease, job, err
 	}
@@ -73,7 +73,7 @@ func (r *Runner) loadOffloadedFields(
 	if err != nil {
 		return lease, job, err
 	}
-	lease, err = r.overflowReader.Lease(ctx, lease)
+	lease, err = r.oversizedFieldReader.Lease(ctx, lease)
 	return lease, job, err
 }
 

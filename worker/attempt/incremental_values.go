@@ -16,9 +16,9 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// incrementalValueCache caches an incremental job's new input values between batches. These are the records that the
+// newInputRecordCache caches an incremental job's new input values between batches. These are the records that the
 // job's bookmark doesn't have yet.
-type incrementalValueCache struct {
+type newInputRecordCache struct {
 	mu            sync.Mutex
 	contextDigest string // the digest of the context for which the values were read
 	newValues     *bookmarkpb.NewValues
@@ -26,9 +26,9 @@ type incrementalValueCache struct {
 	isInputVerified bool
 }
 
-// loadIncrementalValues returns a lease's records for an incremental job whose planner has picked the new records by
+// loadNewInputRecords returns a lease's records for an incremental job whose planner has picked the new records by
 // their values. For other leases, it returns nil.
-func (r *Runner) loadIncrementalValues(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) ([]processor.Value, error) {
+func (r *Runner) loadNewInputRecords(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) ([]processor.Value, error) {
 	draft := job.GetPlan().GetBookmark()
 	leaseRange := lease.GetRange()
 	readsJobInput := leaseRange.GetStage() == 1 && len(lease.GetSplits()) > 0
@@ -36,8 +36,8 @@ func (r *Runner) loadIncrementalValues(ctx context.Context, lease *workpb.Lease,
 		return nil, nil
 	}
 
-	entry, _ := r.newValuesByJob.LoadOrStore(job.GetJob(), &incrementalValueCache{})
-	cache := entry.(*incrementalValueCache)
+	entry, _ := r.newInputRecordsByJob.LoadOrStore(job.GetJob(), &newInputRecordCache{})
+	cache := entry.(*newInputRecordCache)
 	cache.mu.Lock()
 	defer cache.mu.Unlock()
 
@@ -52,7 +52,7 @@ func (r *Runner) loadIncrementalValues(ctx context.Context, lease *workpb.Lease,
 	}
 
 	// A lease that dead-letters changed input would fail this check.
-	if !cache.isInputVerified && !isForChangedInput(lease) {
+	if !cache.isInputVerified && !isLeaseForChangedInput(lease) {
 		if err := planner.CheckInput(ctx, job, planner.Deps{Store: r.Store, Roots: r.DataRoots}); err != nil {
 			return nil, sink.BookmarkFailure(draft.GetMarker().GetId(), err)
 		}
@@ -62,16 +62,16 @@ func (r *Runner) loadIncrementalValues(ctx context.Context, lease *workpb.Lease,
 	return doneitems.Decode(cache.newValues, leaseRange.GetFrom(), leaseRange.GetTo())
 }
 
-// valueRecordFinder is the recordFinder for the records that loadIncrementalValues returns.
-type valueRecordFinder []processor.Value
+// inMemoryRecordFinder is the recordFinder for the records that loadNewInputRecords returns.
+type inMemoryRecordFinder []processor.Value
 
 // Bisect returns the middle of the batch.
-func (list valueRecordFinder) Bisect(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
-	return midpointCut(int64(len(list))), nil
+func (list inMemoryRecordFinder) Bisect(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
+	return bisectAtMidpoint(int64(len(list))), nil
 }
 
 // Each calls f for each record. It passes the file and the offset at which the planner has found the record.
-func (list valueRecordFinder) Each(_ context.Context, _ []*workpb.Split, maxRecordBytes int, f func(source.Record) error) error {
+func (list inMemoryRecordFinder) Each(_ context.Context, _ []*workpb.Split, maxRecordBytes int, f func(source.Record) error) error {
 	for _, v := range list {
 		record := source.Record{
 			File:   v.File,

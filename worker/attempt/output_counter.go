@@ -57,7 +57,7 @@ func (c *recordCounter) insertIntoChain(links []chain.Link) ([]chain.Link, proce
 
 	links = slices.Clone(links) // other batches share the chain
 	if last == 0 {
-		links[0].Step = inputCountingEncoder{Step: links[0].Step, counter: c}
+		links[0].Step = recordCountingEncoderStep{Step: links[0].Step, counter: c}
 	} else {
 		links[last-1].Step = outputCountingStep{Step: links[last-1].Step, counter: c}
 	}
@@ -76,12 +76,12 @@ func (s outputCountingStep) Run(ctx context.Context, a *processor.Attempt, in pr
 	return s.Step.Run(ctx, a, in, s.counter)
 }
 
-// inputCountingEncoder wraps an encoder that is its stage's only step, so that no earlier step can do the counting.
-type inputCountingEncoder outputCountingStep
+// recordCountingEncoderStep wraps an encoder that is its stage's only step, so that no earlier step can do the counting.
+type recordCountingEncoderStep outputCountingStep
 
 // Run runs the encoder, and counts the rows of its input. Counting the output's lines would be wrong for a format
 // such as Parquet.
-func (s inputCountingEncoder) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+func (s recordCountingEncoderStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	if in.Format != pb.Format_FORMAT_ARROW {
 		return outputCountingStep(s).Run(ctx, a, in, out)
 	}

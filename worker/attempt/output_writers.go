@@ -15,20 +15,20 @@ type outputWriter interface {
 	Abandon()
 }
 
-// earlyFinishWriter lets a stream's step finish the output before the step returns.
-type earlyFinishWriter struct {
+// streamOutputWriter lets a stream's step finish the output before the step returns.
+type streamOutputWriter struct {
 	outputWriter
 	deleteOutput   func(*workpb.Output)
 	finishedOutput *workpb.Output // the output, if the step has finished it
 }
 
-func (w *earlyFinishWriter) finishEarly() (err error) {
+func (w *streamOutputWriter) finishBeforeStepReturns() (err error) {
 	w.finishedOutput, err = w.outputWriter.Finish()
 	return err
 }
 
 // Finish returns the complete output.
-func (w *earlyFinishWriter) Finish() (*workpb.Output, error) {
+func (w *streamOutputWriter) Finish() (*workpb.Output, error) {
 	if w.finishedOutput != nil {
 		return w.finishedOutput, nil
 	}
@@ -36,7 +36,7 @@ func (w *earlyFinishWriter) Finish() (*workpb.Output, error) {
 }
 
 // Abandon discards the output, even if the step has already finished it.
-func (w *earlyFinishWriter) Abandon() {
+func (w *streamOutputWriter) Abandon() {
 	w.outputWriter.Abandon()
 	w.deleteOutput(w.finishedOutput)
 }

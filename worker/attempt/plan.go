@@ -21,14 +21,14 @@ func (r *Runner) runPlanLease(
 	if err != nil {
 		return nil, err
 	}
-	if err := r.offloadFileList(ctx, lease, job, plan); err != nil {
+	if err := r.moveLargeFileListToStore(ctx, lease, job, plan); err != nil {
 		return nil, err
 	}
-	return plan, versionAndCheckPlan(plan)
+	return plan, stampVersionAndCheckPlan(plan)
 }
 
-// versionAndCheckPlan adds the plan's version to the requirements of its stages, and checks the plan.
-func versionAndCheckPlan(plan *workpb.Plan) error {
+// stampVersionAndCheckPlan adds the plan's version to the requirements of its stages, and checks the plan.
+func stampVersionAndCheckPlan(plan *workpb.Plan) error {
 	for _, stage := range plan.GetStages() {
 		if !slices.Contains(stage.GetRequires(), protocol.PlanRequirement()) {
 			stage.Requires = append(stage.Requires, protocol.PlanRequirement())
@@ -55,9 +55,9 @@ func checkPlanIsSendable(plan *workpb.Plan) error {
 	return nil
 }
 
-// NewTrialAttempt returns a single-slot attempt with which the planner can try out a step. The first bad record fails
+// NewPlannerTrialAttempt returns a single-slot attempt with which the planner can try out a step. The first bad record fails
 // the attempt.
-func (r *Runner) NewTrialAttempt(job *workpb.JobContext) *processor.Attempt {
+func (r *Runner) NewPlannerTrialAttempt(job *workpb.JobContext) *processor.Attempt {
 	return &processor.Attempt{
 		JobID:       job.GetJobId(),
 		TimeZone:    job.GetSpec().GetTimeZone(),

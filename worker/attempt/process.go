@@ -49,7 +49,7 @@ func (r *Runner) runProcessLease(
 	if err != nil {
 		return err
 	}
-	values, err := r.loadIncrementalValues(ctx, lease, job)
+	values, err := r.loadNewInputRecords(ctx, lease, job)
 	if err != nil {
 		return err
 	}
@@ -72,9 +72,9 @@ func (r *Runner) runProcessLease(
 
 	b := &batchRun{
 		runner: r, lease: lease, job: job, progress: progress, outcome: outcome,
-		outputCounter: recordCounter{Output: out},
-		deadLetters:   deadLetterWriter{ctx: ctx, store: r.Store, lease: lease},
-		widenings:     newWideningCollector(lease, job),
+		outputCounter:  recordCounter{Output: out},
+		deadLetters:    deadLetterWriter{ctx: ctx, store: r.Store, lease: lease},
+		typeMismatches: newTypeMismatchCollector(lease, job),
 	}
 	defer b.removeTempDir()
 	if job.GetStage().GetExports() {
@@ -84,22 +84,22 @@ func (r *Runner) runProcessLease(
 	if files != nil { // the shared reader can't read uploads
 		sourceReader = r.newSourceReader(job, files)
 	}
-	sourceReader = sourceReader.WithNotes(b.handleSourceNote)
+	sourceReader = sourceReader.WithNotes(b.recordOrLogReaderNote)
 
 	links, lastOutput := b.outputCounter.insertIntoChain(stage.stepChain)
 	b.initStepAttempt(files, reads)
-	out = b.attachOutput(ctx, out)
+	out = b.connectStepsToOutput(ctx, out)
 	in := firstStepInput(sourceReader, lease, job, reads)
 	in.Values = values
 
 	if job.GetStage().GetCalls() != nil && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS {
-		callBatch := &callBatchRun{batchRun: b, sourceReader: sourceReader}
-		err = callBatch.runCallSteps(ctx, &stage.instantFailureStreak, links, in, lastOutput)
+		callBatch := &perRecordCallBatch{batchRun: b, sourceReader: sourceReader}
+		err = callBatch.runStepsAndTrackCalls(ctx, &stage.consecutiveInstantFailures, links, in, lastOutput)
 	} else {
 		err = b.runSteps(ctx, links, in, lastOutput)
 	}
 	// If the job has to restart with wider column types, any other error is moot.
-	if restartErr := b.widenings.restartError(); restartErr != nil {
+	if restartErr := b.typeMismatches.jobRestartError(); restartErr != nil {
 		err = restartErr
 	}
 	if err != nil {
@@ -111,9 +111,9 @@ func (r *Runner) runProcessLease(
 	return b.finish(ctx, out, name, hasHeader)
 }
 
-// attachOutput completes b.stepAttempt, which must be initialized, with the fields that depend on the output. It
+// connectStepsToOutput completes b.stepAttempt, which must be initialized, with the fields that depend on the output. It
 // returns the writer to finish or abandon in place of out.
-func (b *batchRun) attachOutput(ctx context.Context, out outputWriter) outputWriter {
+func (b *batchRun) connectStepsToOutput(ctx context.Context, out outputWriter) outputWriter {
 	stage := b.job.GetStage()
 	if w, ok := out.(*exchange.Writer); ok && stage.GetOutput() == workpb.OutputKind_OUTPUT_KIND_KEYED {
 		b.configureShuffleWriter(w)
@@ -126,8 +126,8 @@ func (b *batchRun) attachOutput(ctx context.Context, out outputWriter) outputWri
 	}
 
 	if stage.GetCut().GetSerial() { // a stream
-		early := &earlyFinishWriter{outputWriter: out, deleteOutput: func(o *workpb.Output) { exchange.Drop(ctx, b.runner.Store, o) }}
-		b.stepAttempt.FinishOutput = early.finishEarly
+		early := &streamOutputWriter{outputWriter: out, deleteOutput: func(o *workpb.Output) { exchange.Drop(ctx, b.runner.Store, o) }}
+		b.stepAttempt.FinishOutput = early.finishBeforeStepReturns
 		return early
 	}
 	return out
@@ -208,7 +208,7 @@ func (b *batchRun) setOutputCounters(out outputWriter, hasHeader bool) {
 		outcome.Output.Records = records
 	}
 
-	outcome.Counters = &pb.Counters{RecordsOut: records, BytesOut: outcome.GetOutput().GetBytes(), RecordsRepeated: b.repeatedRecordCount}
+	outcome.Counters = &pb.Counters{RecordsOut: records, BytesOut: outcome.GetOutput().GetBytes(), RecordsRepeated: b.recordsCalledAgainCount}
 	if staged, ok := out.(folderOutput); ok {
 		outcome.Counters.FilesOut = int64(staged.Files())
 		if n := staged.Misnamed(); n != nil {

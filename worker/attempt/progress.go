@@ -23,21 +23,21 @@ import (
 // processor.Attempt, while another goroutine calls Snapshot to report to the coordinator. When the attempt ends, the
 // same counts go into its outcome. The zero value is ready to use.
 type ProgressTracker struct {
-	// OnUrgentProgress is called when a stream wants more slots than before, or when a batch gives up the rest of its
+	// RequestImmediateReport is called when a stream wants more slots than before, or when a batch gives up the rest of its
 	// range. It may be nil.
-	OnUrgentProgress func()
+	RequestImmediateReport func()
 	// Shutdown tells the steps whether the worker is shutting down.
 	Shutdown processor.Shutdown
 
 	recordsRead, bytesRead            atomic.Int64
 	sinkRecords, sinkBytes, sinkFiles atomic.Int64 // results that a stream delivered to its sink
-	rateWaitNanos                     atomic.Int64 // nanoseconds that calls have waited because of the job's rate limit
+	rateLimitWaitNanos                atomic.Int64 // nanoseconds that calls have waited because of the job's rate limit
 	returnedFromPosition              atomic.Int64
 	sawFullDisk                       atomic.Bool // a program has failed while the worker's disk was full
 
-	linkWaitMeter linkwait.Meter
-	callTracker   atomic.Pointer[processor.Calls]   // nil unless the stage makes calls
-	estimator     atomic.Pointer[progressEstimator] // estimates the batch's progress; may be nil
+	networkWaitMeter linkwait.Meter
+	callTracker      atomic.Pointer[processor.Calls]   // nil unless the stage makes calls
+	estimator        atomic.Pointer[progressEstimator] // estimates the batch's progress; may be nil
 
 	mu               sync.Mutex
 	inputName        string // the name of the batch's input, for display
@@ -47,11 +47,11 @@ type ProgressTracker struct {
 	notes            []*pb.Note
 
 	// These fields enforce the limit on bad records; see progress_bad_records.go.
-	badRecordSamples     []*pb.BadRecord
-	badRecordCount       int64
-	firstFailedCall      *pb.PythonCall // the failed call of the first bad record; nil if it had none
-	firstFailureTrace    string         // the stack trace of that call
-	exemptBadRecordCount int64          // the bad records that are failed invocations and don't count against the limit
+	badRecordSamples          []*pb.BadRecord
+	badRecordCount            int64
+	firstFailedCall           *pb.PythonCall // the failed call of the first bad record; nil if it had none
+	firstFailureTrace         string         // the stack trace of that call
+	badRecordsExemptFromLimit int64          // the bad records that are failed invocations and don't count against the limit
 	// jobAllowsBadRecords means that the job has --max-bad. Other batches may have used up that allowance already.
 	jobAllowsBadRecords bool
 
@@ -84,7 +84,7 @@ func (p *ProgressTracker) Snapshot(fence *workpb.Fence) *workpb.Progress {
 		CurrentCall:  p.callTracker.Load().Running(),
 		Programs:     protocol.ClipPrograms(programs),
 		ReturnedFrom: p.ReturnedFromPosition(),
-		LinkWait:     p.linkWaitProto(),
+		NetworkWait:  p.networkWaitProto(),
 	}
 }
 
@@ -147,8 +147,8 @@ func (p *ProgressTracker) setStreamStatus(status *pb.StreamStatus) {
 	p.streamStatusAt = time.Now()
 	p.mu.Unlock()
 
-	if wantsMoreSlots && p.OnUrgentProgress != nil {
-		p.OnUrgentProgress()
+	if wantsMoreSlots && p.RequestImmediateReport != nil {
+		p.RequestImmediateReport()
 	}
 }
 

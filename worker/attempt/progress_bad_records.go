@@ -27,7 +27,7 @@ func (p *ProgressTracker) countBadRecord(bad *pb.BadRecord, lease *workpb.Lease,
 		p.badRecordSamples = append(p.badRecordSamples, bad)
 	}
 	if bad.GetFailedInvocation() && lease.GetExemptsFailedInvocations() {
-		p.exemptBadRecordCount++
+		p.badRecordsExemptFromLimit++
 		return nil
 	}
 
@@ -54,7 +54,7 @@ func (p *ProgressTracker) recordFirstFailedCall(bad *processor.BadRecord) {
 func (p *ProgressTracker) checkBadRecordLimit(limit uint64) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if uint64(p.badRecordCount-p.exemptBadRecordCount) > limit {
+	if uint64(p.badRecordCount-p.badRecordsExemptFromLimit) > limit {
 		return p.badRecordLimitError(limit)
 	}
 	return nil

@@ -29,9 +29,9 @@ type progressEstimator struct {
 	// recordsWritten counts the output records if the step is a query over the whole input. Otherwise it is nil.
 	recordsWritten *atomic.Int64
 
-	mu              sync.Mutex
-	stepEstimate    func() float64 // the step's own estimate; see processor.Attempt.Track
-	highestFraction float64
+	mu                  sync.Mutex
+	stepFractionDone    func() float64 // the step's own estimate; see processor.Attempt.Track
+	highestFractionDone float64
 }
 
 // addProgressEstimator starts estimating a batch's progress, if the coordinator can't infer the progress from the bytes
@@ -63,15 +63,15 @@ func (b *batchRun) addProgressEstimator(ctx context.Context, in processor.Input)
 		estimator.readAheadBytes = 0
 	}
 
-	b.stepAttempt.Track = estimator.setStepEstimate
+	b.stepAttempt.Track = estimator.setStepFractionFunc
 	b.progress.estimator.Store(estimator)
 	return source.CountStored(ctx, &estimator.compressedBytesRead)
 }
 
-func (e *progressEstimator) setStepEstimate(estimate func() float64) {
+func (e *progressEstimator) setStepFractionFunc(estimate func() float64) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.stepEstimate = estimate
+	e.stepFractionDone = estimate
 }
 
 // updateFractionDone estimates what fraction of the batch is done, from the records and bytes that were read. The
@@ -84,8 +84,8 @@ func (e *progressEstimator) updateFractionDone(records, bytes int64) float32 {
 	defer e.mu.Unlock()
 
 	fraction := e.fractionRead(records, bytes)
-	if e.stepEstimate != nil {
-		fraction = e.stepEstimate()
+	if e.stepFractionDone != nil {
+		fraction = e.stepFractionDone()
 		records = int64(fraction * float64(e.totalRows))
 	}
 	// Take the output into account too, because a window function or a sort does about half of its work after the
@@ -95,8 +95,8 @@ func (e *progressEstimator) updateFractionDone(records, bytes int64) float32 {
 		fraction *= (1 + fractionWritten) / 2
 	}
 
-	e.highestFraction = min(max(e.highestFraction, fraction), maxProgressFraction)
-	return float32(e.highestFraction)
+	e.highestFractionDone = min(max(e.highestFractionDone, fraction), maxProgressFraction)
+	return float32(e.highestFractionDone)
 }
 
 func (e *progressEstimator) fractionRead(records, bytes int64) float64 {

@@ -24,18 +24,18 @@ type recordFinder interface {
 func (r *Runner) newRecordFinder(
 	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files,
 ) (recordFinder, error) {
-	values, err := r.loadIncrementalValues(ctx, lease, job)
+	values, err := r.loadNewInputRecords(ctx, lease, job)
 	if err != nil {
 		return nil, err
 	}
 
 	switch {
 	case values != nil:
-		return valueRecordFinder(values), nil
-	case isCutByUpstreamRecords(job):
+		return inMemoryRecordFinder(values), nil
+	case isBatchedByUpstreamRecords(job):
 		return upstreamRecordFinder{Read: r.upstreamRecordsInRange(ctx, lease)}, nil
-	case isForChangedInput(lease):
-		return changedFileFinder{}, nil
+	case isLeaseForChangedInput(lease):
+		return unreadableFileRecordFinder{}, nil
 	case hasOutputFilePerInput(job), isForFailedFileInvocation(lease, job):
 		return r.newSourceReader(job, files).OfFiles(), nil
 	default:
@@ -48,10 +48,10 @@ type upstreamRecordFinder struct{ processor.Read }
 
 // Bisect returns the middle of the batch.
 func (s upstreamRecordFinder) Bisect(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
-	return midpointCut(s.Records), nil
+	return bisectAtMidpoint(s.Records), nil
 }
 
-func midpointCut(records int64) (cuts []int64) {
+func bisectAtMidpoint(records int64) (cuts []int64) {
 	if records < 2 {
 		return nil
 	}
@@ -66,16 +66,16 @@ func (s upstreamRecordFinder) Each(ctx context.Context, _ []*workpb.Split, maxRe
 	})
 }
 
-// changedFileFinder is the recordFinder for files that can't be read any more.
-type changedFileFinder struct{}
+// unreadableFileRecordFinder is the recordFinder for files that can't be read any more.
+type unreadableFileRecordFinder struct{}
 
 // Bisect finds no cut.
-func (changedFileFinder) Bisect(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
+func (unreadableFileRecordFinder) Bisect(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
 	return nil, nil
 }
 
 // Each calls f for each file, with its name as the record.
-func (changedFileFinder) Each(_ context.Context, splits []*workpb.Split, _ int, f func(source.Record) error) error {
+func (unreadableFileRecordFinder) Each(_ context.Context, splits []*workpb.Split, _ int, f func(source.Record) error) error {
 	for _, s := range splits {
 		name := []byte(redactedFileName(s.GetSource()))
 		if err := f(source.Record{File: s.GetSource().GetPath(), Start: name, Size: int64(len(name))}); err != nil {

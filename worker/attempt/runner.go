@@ -27,14 +27,14 @@ import (
 // for use by several goroutines.
 type Runner struct {
 	Config
-	RecordOffsetShift int64 // added to the offsets of records in a replay; see source.Options
+	ReplayRecordOffset int64 // added to the offsets of records in a replay; see source.Options
 
-	stageCache     stageCache
-	recordStarts   source.Starts
-	inputSpool     source.Spool
-	fileListReader *filelist.Reader
-	overflowReader *overflow.Reader
-	newValuesByJob sync.Map // *incrementalValueCache, by the job's number
+	stageCache           stageCache
+	recordBoundaryCache  source.Starts
+	inputSpool           source.Spool
+	fileListReader       *filelist.Reader
+	oversizedFieldReader *overflow.Reader
+	newInputRecordsByJob sync.Map // *newInputRecordCache, by the job's number
 }
 
 // Config configures a Runner.
@@ -52,8 +52,8 @@ type Config struct {
 	ShuffleServer *shuffle.Server
 	// TempFolder is the folder for temporary files.
 	TempFolder *temp.Folder
-	// MaxCopyBytes limits the size of each input file that is copied into TempFolder; 0 means no limit.
-	MaxCopyBytes int64
+	// MaxInputCopyBytes limits the size of each input file that is copied into TempFolder; 0 means no limit.
+	MaxInputCopyBytes int64
 	// MaxSpillBytes limits the size of the rows that one attempt's shuffle spills into TempFolder; 0 means no limit.
 	MaxSpillBytes int64
 
@@ -86,33 +86,33 @@ type PlanFunc func(ctx context.Context, job *workpb.JobContext, files *uploads.F
 // NewRunner makes a runner.
 func NewRunner(config Config) *Runner {
 	return &Runner{
-		Config:         config,
-		stageCache:     stageCache{openStages: map[stageKey]*cachedStage{}, jobByClosingStage: map[*cachedStage]uint64{}},
-		inputSpool:     source.Spool{Temp: config.TempFolder, MaxBytes: config.MaxCopyBytes},
-		fileListReader: filelist.NewReader(config.Store),
-		overflowReader: overflow.NewReader(config.Store),
+		Config:               config,
+		stageCache:           stageCache{stagesByKey: map[stageKey]*cachedStage{}, jobByClosingStage: map[*cachedStage]uint64{}},
+		inputSpool:           source.Spool{Temp: config.TempFolder, MaxBytes: config.MaxInputCopyBytes},
+		fileListReader:       filelist.NewReader(config.Store),
+		oversizedFieldReader: overflow.NewReader(config.Store),
 	}
 }
 
 // Close closes the steps of all jobs. No attempt may be running.
 func (r *Runner) Close() error {
-	return r.stageCache.closeMatching(func(stageKey, *cachedStage) bool { return true })
+	return r.stageCache.closeStagesIf(func(stageKey, *cachedStage) bool { return true })
 }
 
 // CloseJobSteps closes an ended job's steps, and waits for those that other goroutines are closing. No attempt of the
 // job may be running.
 func (r *Runner) CloseJobSteps(job uint64) error {
 	defer r.stageCache.awaitClosingStages(job)
-	return r.stageCache.closeMatching(func(key stageKey, _ *cachedStage) bool { return key.job == job })
+	return r.stageCache.closeStagesIf(func(key stageKey, _ *cachedStage) bool { return key.job == job })
 }
 
 // CleanUpJob removes an ended job's cached data and uncommitted output files. The caller must call CloseJobSteps first,
 // and must pass all contexts of the job, because each retry has its own files.
 func (r *Runner) CleanUpJob(job uint64, contexts ...*workpb.JobContext) error {
-	r.recordStarts.Forget(job)
+	r.recordBoundaryCache.Forget(job)
 	r.inputSpool.Forget(job)
-	r.overflowReader.Forget(job)
-	r.newValuesByJob.Delete(job)
+	r.oversizedFieldReader.Forget(job)
+	r.newInputRecordsByJob.Delete(job)
 	if r.ShuffleServer != nil {
 		r.ShuffleServer.EndJob(job)
 	}
@@ -155,9 +155,9 @@ func (r *Runner) usableMemoryBytes(job *workpb.JobContext) int64 {
 func (r *Runner) newSourceReader(job *workpb.JobContext, files *uploads.Files) *source.Reader {
 	src, plan := protocol.Scanned(job)
 	options := source.Options{
-		Roots: r.DataRoots, Uploads: files, Starts: &r.recordStarts,
-		Spool: &r.inputSpool, MaxCopyBytes: r.MaxCopyBytes, TempDir: r.TempFolder.Path(),
-		Job: job.GetJob(), Shift: r.RecordOffsetShift, TimeZone: job.GetSpec().GetTimeZone(),
+		Roots: r.DataRoots, Uploads: files, Starts: &r.recordBoundaryCache,
+		Spool: &r.inputSpool, MaxCopyBytes: r.MaxInputCopyBytes, TempDir: r.TempFolder.Path(),
+		Job: job.GetJob(), Shift: r.ReplayRecordOffset, TimeZone: job.GetSpec().GetTimeZone(),
 	}
 	return source.NewReader(src, plan, r.connectorEnv().Reading(src, options))
 }

@@ -24,7 +24,7 @@ func newestCodec(o *workpb.Output) (codec byte) {
 	return codec
 }
 
-func TestKeyedOutput_IsBitPackedOnlyForNewPlans(t *testing.T) {
+func TestShuffleOutput_IsBitPackedOnlyInNewPlanVersion(t *testing.T) {
 	const zstd, packed = 1, 2
 	for version, want := range map[string]byte{"plan:6": zstd, "plan:7": zstd, protocol.PlanRequirement(): packed} {
 		b := newRunnerFixture(t)

@@ -41,17 +41,17 @@ func (r *Runner) outputStore(ctx context.Context) store.Store {
 	return r.Store
 }
 
-// recordShuffleStatus records in an outcome which workers hold the attempt's output, and for which shuffle server the
+// addShuffleStatusToOutcome records in an outcome which workers hold the attempt's output, and for which shuffle server the
 // attempt has waited longest. It returns the attempt's error err, unless the workers that hold the inputs were
 // unreachable. In that case, it records those workers and returns a failure that gives the batch back to the
 // coordinator. damage may be nil.
-func recordShuffleStatus(ctx context.Context, outcome *workpb.Outcome, damage *store.Damage, err error) error {
+func addShuffleStatusToOutcome(ctx context.Context, outcome *workpb.Outcome, damage *store.Damage, err error) error {
 	attemptStore, ok := ctx.Value(attemptStoreKey{}).(*shuffle.AttemptStore)
 	if !ok {
 		return err
 	}
 
-	if wait := outcome.LinkWait; wait.GetLink() == workpb.Link_LINK_WORKER {
+	if wait := outcome.NetworkWait; wait.GetLink() == workpb.Link_LINK_WORKER {
 		slowest, share := attemptStore.SlowestPeer()
 		wait.ShuffleServer = slowest
 		wait.ShuffleServerTime = durationpb.New(time.Duration(share * float64(wait.Time.AsDuration())))
@@ -65,7 +65,7 @@ func recordShuffleStatus(ctx context.Context, outcome *workpb.Outcome, damage *s
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETURNED, "its input can't be fetched from worker %s", unreachable[0])
 	}
 	if err == nil {
-		attemptStore.AnnotateOutcome(outcome)
+		attemptStore.AddShuffleServersToOutcome(outcome)
 	}
 	return err
 }

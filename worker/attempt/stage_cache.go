@@ -25,8 +25,8 @@ import (
 
 // stageCache caches the steps of stages between batches.
 type stageCache struct {
-	mu         sync.Mutex
-	openStages map[stageKey]*cachedStage
+	mu          sync.Mutex
+	stagesByKey map[stageKey]*cachedStage
 	// jobByClosingStage contains the stages whose steps are being closed, each with its job.
 	jobByClosingStage map[*cachedStage]uint64
 }
@@ -41,20 +41,22 @@ type stageKey struct {
 
 // cachedStage is the state that the batches of a stage share.
 type cachedStage struct {
-	stepChain            []chain.Link
-	sourceReader         *source.Reader // the source's reader, shared only if the job has no uploads
-	upstreamReader       exchange.Reader
-	instantFailureStreak atomic.Int64  // consecutive records whose calls all failed instantly; see CallRules
-	stageNumber          uint32        // the stage's number in the plan
-	activeAttemptCount   int           // the number of running attempts
-	closeWhenIdle        bool          // the stage closes when its last attempt returns
-	keepsProcessesWarm   bool          // its processes keep running until the coordinator ends the stage
-	closed               chan struct{} // set when the stage begins to close, and closed when it has
+	stepChain                  []chain.Link
+	sourceReader               *source.Reader // the source's reader, shared only if the job has no uploads
+	upstreamReader             exchange.Reader
+	consecutiveInstantFailures atomic.Int64  // consecutive records whose calls all failed instantly; see CallRules
+	stageNumber                uint32        // the stage's number in the plan
+	activeAttemptCount         int           // the number of running attempts
+	closeWhenIdle              bool          // the stage closes when its last attempt returns
+	keepsProcessesWarm         bool          // its processes keep running until the coordinator ends the stage
+	closed                     chan struct{} // set when the stage begins to close, and closed when it has
 }
 
-// canCloseEarly reports whether the stage's steps may be closed early, because no attempt uses them and they keep no
+// canEvictFromCache reports whether the stage's steps may be closed early, because no attempt uses them and they keep no
 // processes.
-func (s *cachedStage) canCloseEarly() bool { return s.activeAttemptCount == 0 && !s.keepsProcessesWarm }
+func (s *cachedStage) canEvictFromCache() bool {
+	return s.activeAttemptCount == 0 && !s.keepsProcessesWarm
+}
 
 // acquireStage finds or makes the steps that a lease runs. The caller must release the result. If the plan is a graph,
 // the method also closes the job's other idle stages. A graph may have many stages, and each of them may keep
@@ -67,8 +69,8 @@ func (r *Runner) acquireStage(lease *workpb.Lease, job *workpb.JobContext) (*cac
 	}
 
 	if len(job.GetStage().GetReads()) > 0 { // the plan is a graph
-		r.stageCache.endMatching(func(key stageKey, s *cachedStage) bool {
-			return key.job == job.GetJob() && s.stageNumber != stageNumber && s.canCloseEarly()
+		r.stageCache.closeStagesWhenIdleIf(func(key stageKey, s *cachedStage) bool {
+			return key.job == job.GetJob() && s.stageNumber != stageNumber && s.canEvictFromCache()
 		})
 	}
 	return stage, nil
@@ -81,19 +83,19 @@ func (r *Runner) acquireCachedStage(job *workpb.JobContext, kind pb.LeaseKind, s
 	cache.mu.Lock()
 	defer cache.mu.Unlock()
 
-	if cache.openStages[key] == nil {
+	if cache.stagesByKey[key] == nil {
 		links, err := r.buildStepChain(job, key.isMerge)
 		if err != nil {
 			return nil, err
 		}
-		cache.openStages[key] = &cachedStage{
+		cache.stagesByKey[key] = &cachedStage{
 			stepChain:          links,
 			sourceReader:       r.newSourceReader(job, nil),
 			keepsProcessesWarm: !key.isMerge && needs.Of(job.GetStage()).Warm > 0,
 		}
 	}
 
-	stage := cache.openStages[key]
+	stage := cache.stagesByKey[key]
 	stage.stageNumber = stageNumber
 	stage.activeAttemptCount++
 	stage.closeWhenIdle = endsLoopRound(job.GetStage())
@@ -113,18 +115,18 @@ func (s *stageCache) release(used *cachedStage) {
 	ended := used.closeWhenIdle
 	s.mu.Unlock()
 	if ended {
-		s.endMatching(func(_ stageKey, open *cachedStage) bool { return open.closeWhenIdle })
+		s.closeStagesWhenIdleIf(func(_ stageKey, open *cachedStage) bool { return open.closeWhenIdle })
 	}
 }
 
 // EndStage closes the steps of a stage that is done, which ends their processes.
 func (r *Runner) EndStage(job uint64, stageNumber uint32) {
-	r.stageCache.endMatching(func(key stageKey, s *cachedStage) bool { return key.job == job && s.stageNumber == stageNumber })
+	r.stageCache.closeStagesWhenIdleIf(func(key stageKey, s *cachedStage) bool { return key.job == job && s.stageNumber == stageNumber })
 }
 
-// endMatching closes the stages that match. A stage that is in use closes when its last attempt returns.
-func (s *stageCache) endMatching(match func(stageKey, *cachedStage) bool) {
-	err := s.closeMatching(func(key stageKey, open *cachedStage) bool {
+// closeStagesWhenIdleIf closes the stages that match. A stage that is in use closes when its last attempt returns.
+func (s *stageCache) closeStagesWhenIdleIf(match func(stageKey, *cachedStage) bool) {
+	err := s.closeStagesIf(func(key stageKey, open *cachedStage) bool {
 		open.closeWhenIdle = open.closeWhenIdle || match(key, open)
 		return open.closeWhenIdle && open.activeAttemptCount == 0
 	})
@@ -151,17 +153,17 @@ func (r *Runner) buildStepChain(job *workpb.JobContext, isMerge bool) ([]chain.L
 	return links, nil
 }
 
-// closeMatching closes the stages for which shouldClose returns true. It calls shouldClose with the mutex held, but
+// closeStagesIf closes the stages for which shouldClose returns true. It calls shouldClose with the mutex held, but
 // releases the mutex while the steps close, so that other attempts can start.
-func (s *stageCache) closeMatching(shouldClose func(stageKey, *cachedStage) bool) error {
+func (s *stageCache) closeStagesIf(shouldClose func(stageKey, *cachedStage) bool) error {
 	var links []chain.Link
 	closed := make(chan struct{})
 	defer close(closed)
 
 	s.mu.Lock()
-	for key, open := range s.openStages {
+	for key, open := range s.stagesByKey {
 		if shouldClose(key, open) {
-			delete(s.openStages, key)
+			delete(s.stagesByKey, key)
 			open.closed = closed
 			s.jobByClosingStage[open] = key.job
 			links = append(links, open.stepChain...)

@@ -44,7 +44,7 @@ func WithStepLimits(step processor.Step, planned *workpb.Step, job *workpb.JobCo
 	if stepLimits.GetTimeout() != nil && !isTimed {
 		step = timeLimitedStep{
 			Step: step, stepNumber: stepNumber, timeout: stepLimits.GetTimeout().AsDuration(),
-			isInvocation: hasOneInvocationPerBatch(stage),
+			timeoutFailsInvocation: hasOneInvocationPerBatch(stage),
 		}
 	}
 
@@ -88,9 +88,9 @@ var errStepTimeout = errors.New("the step ran too long")
 // timeLimitedStep is a step with a time limit for each batch.
 type timeLimitedStep struct {
 	processor.Step
-	stepNumber   uint32
-	timeout      time.Duration
-	isInvocation bool // a timeout counts as a failed invocation
+	stepNumber             uint32
+	timeout                time.Duration
+	timeoutFailsInvocation bool // a timeout counts as a failed invocation
 }
 
 // Run runs the step, and stops it at its time limit.
@@ -109,13 +109,13 @@ func (s timeLimitedStep) Run(ctx context.Context, a *processor.Attempt, in proce
 		timeoutFailure.Detail.Detail = killed.Detail.GetDetail()
 		timeoutFailure.Detail.Output = killed.Detail.GetOutput()
 	}
-	timeoutFailure.Detail.FailedInvocation = s.isInvocation
+	timeoutFailure.Detail.FailedInvocation = s.timeoutFailsInvocation
 	return timeoutFailure.TimedOut(s.timeout)
 }
 
-// withPerStepCallRules returns a copy of links in which each program and function has its own timeout and retries.
+// withPerStepTimeoutAndRetries returns a copy of links in which each program and function has its own timeout and retries.
 // Without this, all steps would use the attempt's settings, which come from the first step that makes calls.
-func (c *callBatchRun) withPerStepCallRules(links []chain.Link, allLimits jobspec.StepLimits) []chain.Link {
+func (c *perRecordCallBatch) withPerStepTimeoutAndRetries(links []chain.Link, allLimits jobspec.StepLimits) []chain.Link {
 	stage := c.job.GetStage()
 	attemptLimits := allLimits.OfCalls(stage)
 	links = slices.Clone(links)

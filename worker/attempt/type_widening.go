@@ -14,40 +14,40 @@ import (
 // column of integers. If the lease allows it, such a record is not treated as bad. The batch reads on to collect all
 // the wider types that it needs, and then fails with that list, and the coordinator restarts the job with these types.
 
-// wideningCollector collects the wider column types that a batch needs when its values don't fit the guessed types.
-type wideningCollector struct {
+// typeMismatchCollector collects the wider column types that a batch needs when its values don't fit the guessed types.
+type typeMismatchCollector struct {
 	mayRestartJob bool
 
-	mu            sync.Mutex
-	widerTypes    source.Widenings
-	firstMismatch *processor.BadRecord // the first record that needs a wider type
+	mu               sync.Mutex
+	widerColumnTypes source.Widenings
+	firstMismatch    *processor.BadRecord // the first record that needs a wider type
 }
 
-func newWideningCollector(lease *workpb.Lease, job *workpb.JobContext) wideningCollector {
+func newTypeMismatchCollector(lease *workpb.Lease, job *workpb.JobContext) typeMismatchCollector {
 	_, plan := protocol.Scanned(job)
 	types := source.Widenings{Plan: plan, Table: job.GetStage().GetScan().GetTable().GetName(), Splits: lease.GetSplits()}
-	return wideningCollector{mayRestartJob: lease.GetMayRestart(), widerTypes: types}
+	return typeMismatchCollector{mayRestartJob: lease.GetMayRestart(), widerColumnTypes: types}
 }
 
-// tryWidenFor records the wider column types that would fit a bad record, if there are any and the job may restart. It
+// tryWidenColumnTypesFor records the wider column types that would fit a bad record, if there are any and the job may restart. It
 // reports whether the job will restart, because of this record or an earlier one. The record then doesn't count as bad,
 // because the restarted job checks it again.
-func (w *wideningCollector) tryWidenFor(bad *processor.BadRecord) bool {
+func (w *typeMismatchCollector) tryWidenColumnTypesFor(bad *processor.BadRecord) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if !w.mayRestartJob {
 		return false
 	}
 
-	fitsWiderTypes := w.widerTypes.Add(bad)
+	fitsWiderTypes := w.widerColumnTypes.Add(bad)
 	if fitsWiderTypes && w.firstMismatch == nil {
 		w.firstMismatch = bad
 	}
 	return w.firstMismatch != nil
 }
 
-// restartError returns the failure that makes the job start again, or nil if all values fit.
-func (w *wideningCollector) restartError() error {
+// jobRestartError returns the failure that makes the job start again, or nil if all values fit.
+func (w *typeMismatchCollector) jobRestartError() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.firstMismatch == nil {
@@ -56,6 +56,6 @@ func (w *wideningCollector) restartError() error {
 
 	place := format.Where(w.firstMismatch.File, w.firstMismatch.Offset)
 	failure := processor.Fatal("a bad record%s: %s", place, w.firstMismatch.Reason)
-	failure.Detail.Widenings = w.widerTypes.List
+	failure.Detail.Widenings = w.widerColumnTypes.List
 	return failure
 }

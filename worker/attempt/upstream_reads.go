@@ -47,15 +47,15 @@ func (r *Runner) openUpstreamReads(
 
 	opened, err := upstream.Open(ctx, r.outputStore(ctx), share, inputs...)
 	for i := range opened {
-		if opened[i].Table == "" && isCutByUpstreamRecords(job) {
+		if opened[i].Table == "" && isBatchedByUpstreamRecords(job) {
 			opened[i] = r.upstreamRecordsInRange(ctx, lease)
 		}
 	}
 	return opened, err
 }
 
-// isCutByUpstreamRecords reports whether the positions of a job's stage are the records of earlier stages.
-func isCutByUpstreamRecords(job *workpb.JobContext) bool {
+// isBatchedByUpstreamRecords reports whether the positions of a job's stage are the records of earlier stages.
+func isBatchedByUpstreamRecords(job *workpb.JobContext) bool {
 	return job.GetStage().GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS
 }
 

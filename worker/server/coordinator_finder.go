@@ -52,24 +52,24 @@ const (
 
 // coordinatorFinder tracks the coordinators' addresses, which come from gossip or from the worker's token.
 type coordinatorFinder struct {
-	log             *slog.Logger
+	logger          *slog.Logger
 	creds           credentials.TransportCredentials
-	activityTracker agent.ActivityTracker
+	activityTracker agent.ConnActivityTracker
 	dialOptions     []grpc.DialOption
 	tokenAddresses  func() []string
 	isTunneled      bool
 
-	joinAddresses   func() []netip.AddrPort // the resolved addresses of Config.Join
-	hasJoinedGossip func() bool             // see gossip.Gossip.HasJoined
-	onHomeChanged   func(HomeCluster)       // may be nil
+	joinAddresses        func() []netip.AddrPort // the resolved addresses of Config.Join
+	hasJoinedGossip      func() bool             // see gossip.Gossip.HasJoined
+	onHomeClusterChanged func(HomeCluster)       // may be nil
 
 	mu            sync.Mutex
 	gossipMembers map[memberKey]gossip.Member
-	home          HomeCluster
-	// redirectedLeader is the leader that a coordinator at a home address has named since the last attach.
-	redirectedLeader string
-	// dialedNameByRemote maps the remote address of a connection to the host name and port by which it was dialed.
-	dialedNameByRemote map[string]string
+	homeCluster   HomeCluster
+	// leaderAddressFromRedirect is the leader that a coordinator at a home address has named since the last attach.
+	leaderAddressFromRedirect string
+	// dialedHostByRemoteAddr maps the remote address of a connection to the host name and port by which it was dialed.
+	dialedHostByRemoteAddr map[string]string
 }
 
 // memberKey identifies a gossip member.
@@ -80,13 +80,13 @@ type memberKey struct {
 
 func newCoordinatorFinder(creds credentials.TransportCredentials, tokenAddresses func() []string, log *slog.Logger) *coordinatorFinder {
 	c := &coordinatorFinder{
-		log:                log,
-		creds:              creds,
-		tokenAddresses:     tokenAddresses,
-		joinAddresses:      func() []netip.AddrPort { return nil },
-		hasJoinedGossip:    func() bool { return true },
-		gossipMembers:      map[memberKey]gossip.Member{},
-		dialedNameByRemote: map[string]string{},
+		logger:                 log,
+		creds:                  creds,
+		tokenAddresses:         tokenAddresses,
+		joinAddresses:          func() []netip.AddrPort { return nil },
+		hasJoinedGossip:        func() bool { return true },
+		gossipMembers:          map[memberKey]gossip.Member{},
+		dialedHostByRemoteAddr: map[string]string{},
 	}
 
 	c.dialOptions = []grpc.DialOption{
@@ -116,7 +116,7 @@ func (c *coordinatorFinder) dialTCP(ctx context.Context, address string) (net.Co
 	if remote := conn.RemoteAddr().String(); remote != address {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		c.dialedNameByRemote[remote] = address
+		c.dialedHostByRemoteAddr[remote] = address
 	}
 	return conn, nil
 }
@@ -172,14 +172,14 @@ func (c *coordinatorFinder) recordGossipMember(m gossip.Member) (isNewLeader boo
 	}
 	c.gossipMembers[key] = m
 	if !known && m.State == gossip.Alive {
-		c.log.Info("coordinator found", "name", m.Name, "addresses", m.GRPCAddresses, "version", m.Version)
+		c.logger.Info("coordinator found", "name", m.Name, "addresses", m.GRPCAddresses, "version", m.Version)
 	}
 
-	if m.State != gossip.Alive || m.Term <= before.Term {
+	if m.State != gossip.Alive || m.LeaderTerm <= before.LeaderTerm {
 		return false
 	}
-	if leadsOtherLog(m, c.homeLogName()) {
-		c.log.Warn("a coordinator uses a different store; the worker attaches to it only if it replaces the worker's own coordinator at the same address",
+	if leadsOtherCluster(m, c.homeClusterLogName()) {
+		c.logger.Warn("a coordinator uses a different store; the worker attaches to it only if it replaces the worker's own coordinator at the same address",
 			"name", m.Name, "addresses", m.GRPCAddresses)
 		return false
 	}
@@ -197,24 +197,24 @@ func (c *coordinatorFinder) candidateAddresses() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	homeLog := c.homeLogName()
+	homeLog := c.homeClusterLogName()
 	if homeLog == (gossip.LogName{}) && !c.hasJoinedGossip() {
 		// Whatever gossip has reported so far may come from another cluster.
-		return shuffleInPlace(c.homeAddresses())
+		return shuffleInPlace(c.homeClusterAddresses())
 	}
 
 	var leaders, others []string
 	for _, m := range c.membersByPreference() {
 		switch {
-		case isLiveLeader(m) && m.LogName == homeLog:
+		case isLiveLeader(m) && m.LeaderLogName == homeLog:
 			leaders = slices.Concat(leaders, m.GRPCAddresses, shuffleInPlace(c.addressesViaJoinHosts(m)))
-		case !leadsOtherLog(m, homeLog):
+		case !leadsOtherCluster(m, homeLog):
 			others = append(others, m.GRPCAddresses...)
 		}
 	}
 
 	var addresses []string
-	for _, address := range slices.Concat(leaders, shuffleInPlace(c.homeAddresses()), others) {
+	for _, address := range slices.Concat(leaders, shuffleInPlace(c.homeClusterAddresses()), others) {
 		if !slices.Contains(addresses, address) {
 			addresses = append(addresses, address)
 		}
@@ -233,7 +233,7 @@ func (c *coordinatorFinder) membersByPreference() []gossip.Member {
 		case bIsDead && !aIsDead:
 			return -1
 		}
-		return cmp.Or(bytes.Compare(b.LogName[:], a.LogName[:]), cmp.Compare(b.Term, a.Term), strings.Compare(a.Name, b.Name))
+		return cmp.Or(bytes.Compare(b.LeaderLogName[:], a.LeaderLogName[:]), cmp.Compare(b.LeaderTerm, a.LeaderTerm), strings.Compare(a.Name, b.Name))
 	})
 }
 

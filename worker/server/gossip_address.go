@@ -34,7 +34,7 @@ func (c Config) withGossipAddress(ctx context.Context) (Config, error) {
 		}
 	}
 
-	err := identity.CheckExposure(identity.Worker, c.hasTLS(), c.hasGossipKey(), c.Insecure, c.Gossip)
+	err := identity.CheckListenSecurity(identity.Worker, c.hasTLS(), c.hasGossipKey(), c.Insecure, c.Gossip)
 	if err != nil && !wasSpecified && !c.canResolveJoinHost(ctx) {
 		return c, fmt.Errorf("no --join address resolves (%s), so the worker guessed its own address; "+
 			"correct the name, or set --gossip; with the guessed address: %w", strings.Join(c.Join, ", "), err)
@@ -69,7 +69,7 @@ func (c Config) requiresSameUserPeers() bool { return !c.hasTLS() && !c.Insecure
 
 // warnIfExposed logs a warning if --insecure leaves the worker open to unauthenticated access.
 func (c Config) warnIfExposed() {
-	if exposure := identity.ExposureWarning(identity.Worker, c.hasTLS(), c.hasGossipKey(), c.Gossip); exposure != "" {
+	if exposure := identity.InsecureListenWarning(identity.Worker, c.hasTLS(), c.hasGossipKey(), c.Gossip); exposure != "" {
 		c.Logger.Warn(exposure+", as --insecure says", "worker", c.Name)
 	}
 }

@@ -31,12 +31,12 @@ type HomeCluster struct {
 // limit is low because each unreachable address delays a dial by a quarter of a second.
 const maxHomeAddresses = 4
 
-// RequiredLog returns the log that the coordinator at a remote address must lead, or nil if any log will do.
-func (c *coordinatorFinder) RequiredLog(remote string) []byte {
+// ExpectedLogName returns the log that the coordinator at a remote address must lead, or nil if any log will do.
+func (c *coordinatorFinder) ExpectedLogName(remote string) []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	homeLog := c.homeLogName()
-	if homeLog == (gossip.LogName{}) || c.acceptsAnyLog(remote) {
+	homeLog := c.homeClusterLogName()
+	if homeLog == (gossip.LogName{}) || c.maySwitchClusterVia(remote) {
 		return nil
 	}
 	return homeLog[:]
@@ -47,8 +47,8 @@ func (c *coordinatorFinder) RequiredLog(remote string) []byte {
 func (c *coordinatorFinder) RecordRedirect(remote, leader string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.acceptsAnyLog(remote) {
-		c.redirectedLeader = leader
+	if c.maySwitchClusterVia(remote) {
+		c.leaderAddressFromRedirect = leader
 	}
 }
 
@@ -58,36 +58,36 @@ func (c *coordinatorFinder) RecordAttach(remote string, log []byte) {
 	defer c.mu.Unlock()
 
 	// Remember a host name rather than its IP address. Move it to the end, and drop the oldest addresses.
-	address := cmp.Or(c.dialedNameByRemote[remote], remote)
-	addresses := slices.DeleteFunc(slices.Clone(c.home.Addresses), func(a string) bool { return a == address })
+	address := cmp.Or(c.dialedHostByRemoteAddr[remote], remote)
+	addresses := slices.DeleteFunc(slices.Clone(c.homeCluster.Addresses), func(a string) bool { return a == address })
 	addresses = append(addresses, address)
 	addresses = addresses[max(0, len(addresses)-maxHomeAddresses):]
 
-	c.home = HomeCluster{Addresses: addresses}
-	copy(c.home.Log[:], log)
-	c.redirectedLeader = ""
-	if c.onHomeChanged != nil {
-		c.onHomeChanged(c.home)
+	c.homeCluster = HomeCluster{Addresses: addresses}
+	copy(c.homeCluster.Log[:], log)
+	c.leaderAddressFromRedirect = ""
+	if c.onHomeClusterChanged != nil {
+		c.onHomeClusterChanged(c.homeCluster)
 	}
 }
 
-// acceptsAnyLog reports whether the coordinator at a remote address may move the worker to another log.
-func (c *coordinatorFinder) acceptsAnyLog(remote string) bool {
-	isRemote := func(address string) bool { return address == remote || address == c.dialedNameByRemote[remote] }
+// maySwitchClusterVia reports whether the coordinator at a remote address may move the worker to another log.
+func (c *coordinatorFinder) maySwitchClusterVia(remote string) bool {
+	isRemote := func(address string) bool { return address == remote || address == c.dialedHostByRemoteAddr[remote] }
 	for _, m := range c.gossipMembers {
-		leadsHomeLog := isLiveLeader(m) && m.LogName == c.home.Log
+		leadsHomeLog := isLiveLeader(m) && m.LeaderLogName == c.homeCluster.Log
 		if leadsHomeLog && !slices.ContainsFunc(m.GRPCAddresses, isRemote) {
 			return false
 		}
 	}
-	return slices.ContainsFunc(c.homeAddresses(), isRemote)
+	return slices.ContainsFunc(c.homeClusterAddresses(), isRemote)
 }
 
-// homeAddresses returns the worker's home addresses, possibly with duplicates.
-func (c *coordinatorFinder) homeAddresses() []string {
-	addresses := slices.Concat(c.home.Addresses, c.tokenAddresses())
-	if c.redirectedLeader != "" {
-		addresses = append(addresses, c.redirectedLeader)
+// homeClusterAddresses returns the worker's home addresses, possibly with duplicates.
+func (c *coordinatorFinder) homeClusterAddresses() []string {
+	addresses := slices.Concat(c.homeCluster.Addresses, c.tokenAddresses())
+	if c.leaderAddressFromRedirect != "" {
+		addresses = append(addresses, c.leaderAddressFromRedirect)
 	}
 	for _, m := range c.gossipMembers {
 		addresses = append(addresses, c.addressesViaJoinHosts(m)...)
@@ -101,25 +101,25 @@ func (c *coordinatorFinder) homeAddresses() []string {
 // isJoinOrRedirectTarget reports whether Config.Join, or a redirect from a home address, names a coordinator.
 func (c *coordinatorFinder) isJoinOrRedirectTarget(m gossip.Member) bool {
 	address, _ := netip.ParseAddrPort(m.GossipAddress)
-	return slices.Contains(c.joinAddresses(), address) || slices.Contains(m.GRPCAddresses, c.redirectedLeader)
+	return slices.Contains(c.joinAddresses(), address) || slices.Contains(m.GRPCAddresses, c.leaderAddressFromRedirect)
 }
 
-// homeLogName returns the log of the worker's cluster. Before the first attach, this is the log of the leader that the
+// homeClusterLogName returns the log of the worker's cluster. Before the first attach, this is the log of the leader that the
 // worker has joined, or zero if there is none.
-func (c *coordinatorFinder) homeLogName() gossip.LogName {
-	if c.home.Log == (gossip.LogName{}) {
+func (c *coordinatorFinder) homeClusterLogName() gossip.LogName {
+	if c.homeCluster.Log == (gossip.LogName{}) {
 		for _, m := range c.membersByPreference() {
-			if m.Term > 0 && c.isJoinOrRedirectTarget(m) {
-				return m.LogName
+			if m.LeaderTerm > 0 && c.isJoinOrRedirectTarget(m) {
+				return m.LeaderLogName
 			}
 		}
 	}
-	return c.home.Log
+	return c.homeCluster.Log
 }
 
-func isLiveLeader(m gossip.Member) bool { return m.Term > 0 && m.State != gossip.Dead }
+func isLiveLeader(m gossip.Member) bool { return m.LeaderTerm > 0 && m.State != gossip.Dead }
 
-// leadsOtherLog reports whether a member leads a log other than homeLog. It is false while homeLog is unknown.
-func leadsOtherLog(m gossip.Member, homeLog gossip.LogName) bool {
-	return m.Term > 0 && homeLog != gossip.LogName{} && m.LogName != homeLog
+// leadsOtherCluster reports whether a member leads a log other than homeLog. It is false while homeLog is unknown.
+func leadsOtherCluster(m gossip.Member, homeLog gossip.LogName) bool {
+	return m.LeaderTerm > 0 && homeLog != gossip.LogName{} && m.LeaderLogName != homeLog
 }

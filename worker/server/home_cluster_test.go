@@ -35,7 +35,7 @@ func newFinderFixture(t *testing.T, seed string) finderFixture {
 
 func (v finderFixture) observeCoordinator(host string, log gossip.LogName, term uint64, state gossip.State) (leads bool) {
 	return v.recordGossipMember(gossip.Member{
-		Name: host, Role: gossip.Coordinator, GossipAddress: host + ":7401", GRPCAddresses: []string{host + ":7400"}, LogName: log, Term: term, State: state,
+		Name: host, Role: gossip.Coordinator, GossipAddress: host + ":7401", GRPCAddresses: []string{host + ":7400"}, LeaderLogName: log, LeaderTerm: term, State: state,
 	})
 }
 
@@ -48,12 +48,12 @@ func (v finderFixture) expectDialOrder(hosts string) {
 
 func (v finderFixture) expectRequiredLog(address string, log []byte) {
 	v.t.Helper()
-	if got := v.RequiredLog(address); !bytes.Equal(got, log) {
+	if got := v.ExpectedLogName(address); !bytes.Equal(got, log) {
 		v.t.Errorf("at %s, the worker requires the log %x, want %x", address, got, log)
 	}
 }
 
-func TestHomeCluster_IsKeptWhenGossipMixes(t *testing.T) {
+func TestHomeCluster_IgnoresOtherClusterSeenInGossip(t *testing.T) {
 	v := newFinderFixture(t, "10.0.0.1:7401")
 	v.observeCoordinator("10.0.0.9", otherLog, 7, gossip.Alive)
 	v.observeCoordinator("10.0.0.1", ourLog, 1, gossip.Alive)
@@ -75,7 +75,7 @@ func TestHomeCluster_IsKeptWhenGossipMixes(t *testing.T) {
 	v.expectRequiredLog("10.0.0.1:7400", ourLog[:]) // the other cluster may reuse the old address
 }
 
-func TestHomeCluster_AcceptsNewLogAtHomeAddress(t *testing.T) {
+func TestHomeCluster_AcceptsNewStoreAtKnownAddress(t *testing.T) {
 	v := newFinderFixture(t, "10.0.0.5:7403") // another worker
 	v.observeCoordinator("10.0.0.1", ourLog, 5, gossip.Alive)
 	v.expectDialOrder("10.0.0.1")
@@ -103,7 +103,7 @@ func TestHomeCluster_IsLearnedFromStandbyRedirect(t *testing.T) {
 	v.expectDialOrder("10.0.0.2 10.0.0.1")
 }
 
-func TestHomeCluster_IncludesJoinedHost(t *testing.T) {
+func TestHomeCluster_DialsJoinHostAndAdvertisedAddress(t *testing.T) {
 	v := newFinderFixture(t, "10.0.0.1:7401")
 	v.observeCoordinator("172.17.0.1", ourLog, 1, gossip.Alive)
 	v.expectDialOrder("10.0.0.1 172.17.0.1")
@@ -148,17 +148,17 @@ func TestHomeCluster_SurvivesWorkerRestart(t *testing.T) {
 	}
 	stranger := startFakeCoordinator(t, "127.0.0.1:0", b.gossip.AdvertisedAddress())
 	startWorker(t, b.gossip.AdvertisedAddress(), func(c *Config) { c.Home = next.Home })
-	if got := awaitRequest(t, stranger, matchAttach).GetRequiredLogName(); !bytes.Equal(got, ourLog[:]) {
+	if got := awaitRequest(t, stranger, matchAttach).GetExpectedLogName(); !bytes.Equal(got, ourLog[:]) {
 		t.Errorf("the restarted worker requires the log %x, want %x", got, ourLog)
 	}
 }
 
 // If a whole cluster restarts with an empty store, the joined coordinator may become the standby.
-func TestHomeCluster_AcceptsNewLogAfterStandbyRedirect(t *testing.T) {
+func TestHomeCluster_AcceptsNewStoreAfterStandbyRedirect(t *testing.T) {
 	leader, standby := startFakeCoordinator(t, "127.0.0.1:0"), startFakeCoordinator(t, "127.0.0.1:0")
 	standby.refusalErr = &api.Error{Code: api.NotLeader, Leader: leader.addr, Message: "this coordinator stands by"}
 	startWorker(t, standby.gossip.AdvertisedAddress(), func(c *Config) { c.Home.Log = ourLog })
-	if got := awaitRequest(t, leader, matchAttach).GetRequiredLogName(); got != nil {
+	if got := awaitRequest(t, leader, matchAttach).GetExpectedLogName(); got != nil {
 		t.Errorf("the worker requires the log %x, want none", got)
 	}
 }

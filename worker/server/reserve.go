@@ -10,25 +10,25 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// Reservation holds a worker's name, its certificate folder and its gossip ports. A supervisor keeps it
+// ReservedResources holds a worker's name, its certificate folder and its gossip ports. A supervisor keeps it
 // while it replaces the worker's process.
-type Reservation struct {
+type ReservedResources struct {
 	// Config is the configuration with its defaults and its open ports filled in. If it had a token, it now has
 	// CertFolder or Keys instead.
 	Config         Config
 	certFolderLock *os.File // keeps other workers out of the certificate folder; nil if there is none
 }
 
-// Reserve completes a configuration, and acquires the certificate folder and the gossip ports that it names. An
+// ReserveResources completes a configuration, and acquires the certificate folder and the gossip ports that it names. An
 // error with the code api.Invalid lists all errors in the configuration.
-func Reserve(ctx context.Context, config Config) (*Reservation, error) {
+func ReserveResources(ctx context.Context, config Config) (*ReservedResources, error) {
 	config, lock, err := config.withHostName().enrollWithToken()
-	r := &Reservation{Config: config.withDefaults(), certFolderLock: lock}
+	r := &ReservedResources{Config: config.withDefaults(), certFolderLock: lock}
 	if err != nil {
-		return nil, r.rejectConfig(err)
+		return nil, r.releaseAndListConfigErrors(err)
 	}
 	if err := r.Config.validate(); err != nil {
-		return nil, r.rejectConfig(err)
+		return nil, r.releaseAndListConfigErrors(err)
 	}
 	if r.Config.Tunneled {
 		return r, nil // a worker with a tunnel uses no gossip
@@ -36,7 +36,7 @@ func Reserve(ctx context.Context, config Config) (*Reservation, error) {
 
 	r.Config, err = r.Config.withGossipAddress(ctx)
 	if err != nil {
-		return nil, r.rejectConfig(err)
+		return nil, r.releaseAndListConfigErrors(err)
 	}
 	if err := r.Config.bindGossipPorts(ctx); err != nil {
 		r.Release()
@@ -45,9 +45,9 @@ func Reserve(ctx context.Context, config Config) (*Reservation, error) {
 	return r, nil
 }
 
-// rejectConfig releases the reservation, and returns the error for its invalid configuration. It adds the errors that
+// releaseAndListConfigErrors releases the reservation, and returns the error for its invalid configuration. It adds the errors that
 // New would find, so that the user can correct all of them at once.
-func (r *Reservation) rejectConfig(err error) error {
+func (r *ReservedResources) releaseAndListConfigErrors(err error) error {
 	defer r.Release()
 	trial := &Server{config: r.Config}
 	err = errors.Join(err, trial.openRootsAndCredentials())
@@ -68,7 +68,7 @@ func (c *Config) bindGossipPorts(ctx context.Context) (err error) {
 }
 
 // Release lets another worker have the ports and the certificate folder.
-func (r *Reservation) Release() {
+func (r *ReservedResources) Release() {
 	if r.Config.GossipPorts != nil {
 		r.Config.GossipPorts.Close()
 	}

@@ -28,7 +28,7 @@ var errWorkerLeft = errors.New("the worker has left")
 // coordinator refuses the worker permanently. If ctx ends, Run stops everything at once and returns
 // the context's cause.
 func (s *Server) Run(parent context.Context) error {
-	ballast := s.config.allocateBallast()
+	ballast := s.config.allocateHeapBallast()
 	defer runtime.KeepAlive(ballast)
 	ctx, stop := context.WithCancelCause(parent)
 	defer stop(nil)
@@ -100,7 +100,7 @@ func (s *Server) warnUnlistableRoot(root string, err error) {
 func (s *Server) handleGossipUpdate(m gossip.Member) {
 	isNewLeader := s.coordinatorFinder.recordGossipMember(m)
 	if isNewLeader {
-		go s.agent.NotifyLeaderElected(m.LogName[:], m.Term)
+		go s.agent.NotifyLeaderElected(m.LeaderLogName[:], m.LeaderTerm)
 	}
 }
 

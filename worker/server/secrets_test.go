@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestSandbox_ReceivesAllSecretFiles(t *testing.T) {
+func TestSandbox_IsGivenAllSecretFilesToHide(t *testing.T) {
 	t.Setenv("XDG_STATE_HOME", t.TempDir())
 	pair := issueCertificates(t)["worker"]
 	dir := filepath.Dir(pair.Key)

@@ -40,8 +40,8 @@ import (
 type Server struct {
 	config            Config
 	incarnation       uint64
-	certReloader      *identity.Reloader  // nil without TLS
-	ownCertificate    *identity.CertStore // nil without a token
+	certReloader      *identity.CertReloader // nil without TLS
+	ownCertificate    *identity.CertStore    // nil without a token
 	dataRoots         *roots.Roots
 	networkRules      *network.Rules
 	coordinatorFinder *coordinatorFinder
@@ -80,7 +80,7 @@ func (s *Server) openRootsAndCredentials() error {
 	if s.config.Keys != nil {
 		s.ownCertificate, s.certReloader, certStoreErr = identity.NewInMemoryCertStore(s.config.Keys, s.config.OnKeysRenewed)
 	} else if s.config.TLS.Set() {
-		s.certReloader, tlsErr = identity.OpenReloader(s.config.TLS)
+		s.certReloader, tlsErr = identity.OpenCertReloader(s.config.TLS)
 	}
 	if s.certReloader != nil {
 		s.certReloader.StartLogging(s.config.Logger)
@@ -127,7 +127,7 @@ func (s *Server) startGossip(ctx context.Context) (err error) {
 	s.gossip, err = gossip.Start(ctx, gossip.Config{
 		Name: c.Name, Incarnation: s.incarnation, Role: gossip.Worker, Slots: c.Slots, Zone: c.Zone, Version: c.versionAndBuild(),
 		BindAddress: c.Gossip, BoundSockets: c.GossipPorts, AdvertiseAddress: c.Advertise,
-		SeedAddresses: c.Join, Resolver: c.Resolver, WorksWithoutGossip: slices.Equal(c.Join, c.TokenAddresses.Gossip),
+		SeedAddresses: c.Join, Resolver: c.Resolver, IsGossipOptional: slices.Equal(c.Join, c.TokenAddresses.Gossip),
 		KeyFile: c.GossipKeyFile, ReadKeys: readKeys, RequireSameUser: c.requiresSameUserPeers(),
 		TimingProfile: c.GossipProfile, Logger: c.Logger,
 	})
@@ -151,8 +151,8 @@ func (s *Server) initAgent() error {
 	} else {
 		s.coordinatorFinder.joinAddresses = s.gossip.Seeds
 		s.coordinatorFinder.hasJoinedGossip = s.gossip.HasJoined
-		s.coordinatorFinder.home = c.Home
-		s.coordinatorFinder.onHomeChanged = c.OnHomeChanged
+		s.coordinatorFinder.homeCluster = c.Home
+		s.coordinatorFinder.onHomeClusterChanged = c.OnHomeChanged
 		attachPolicy = s.coordinatorFinder
 	}
 
@@ -214,7 +214,7 @@ func (s *Server) GossipAddr() string {
 func (s *Server) Agent() *agent.Agent { return s.agent }
 
 // CertReloader holds the worker's certificate. It is nil without TLS.
-func (s *Server) CertReloader() *identity.Reloader { return s.certReloader }
+func (s *Server) CertReloader() *identity.CertReloader { return s.certReloader }
 
 // Drain stops the worker gracefully, and Run then returns. Waiting batches go back to the coordinator. Running
 // batches get the given grace period; 0 means Config.DrainWithin.

@@ -147,7 +147,7 @@ func startWorker(t *testing.T, join string, change ...func(*Config)) *testWorker
 	for _, c := range change {
 		c(&config)
 	}
-	r, err := Reserve(t.Context(), config)
+	r, err := ReserveResources(t.Context(), config)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -291,7 +291,7 @@ func TestFailover_DialsLatestLeaderFirst(t *testing.T) {
 	}
 	saw := func(name string, term uint64, state gossip.State, leads bool, want ...string) {
 		t.Helper()
-		m := gossip.Member{Name: name, Role: gossip.Coordinator, Term: term, GRPCAddresses: []string{name + ":1"}, State: state}
+		m := gossip.Member{Name: name, Role: gossip.Coordinator, LeaderTerm: term, GRPCAddresses: []string{name + ":1"}, State: state}
 		if got := c.recordGossipMember(m); got != leads {
 			t.Errorf("%s is a new leader: %t", name, got)
 		}
@@ -388,7 +388,7 @@ func TestServer_StopsImmediatelyOnCancel(t *testing.T) {
 }
 
 func TestConfig_ReportsAllErrors(t *testing.T) {
-	_, err := Reserve(t.Context(), Config{
+	_, err := ReserveResources(t.Context(), Config{
 		Name: "a b", Gossip: "nowhere", DataRoots: []string{"/no/such/folder"}, MemoryBytes: 1, TempBytes: 1,
 		Slots: 1 << 20, Labels: map[string]string{strings.Repeat("x", 100): ""}, Zone: strings.Repeat("z", 64),
 	})
@@ -422,7 +422,7 @@ func TestConfig_ReportsEachAddressErrorOnce(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			test.config.Name, test.config.MemoryBytes, test.config.TempDir = "w", 1<<28, t.TempDir()
-			_, err := Reserve(t.Context(), test.config)
+			_, err := ReserveResources(t.Context(), test.config)
 			if err == nil || !strings.Contains(err.Error(), test.has) || strings.Contains(err.Error(), test.lack) || strings.Count(err.Error(), "--insecure") > 1 {
 				t.Errorf("want %q, and no %q, in: %v", test.has, test.lack, err)
 			}

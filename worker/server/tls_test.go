@@ -30,9 +30,9 @@ func issueCertificates(t *testing.T) map[string]identity.Files {
 	return all
 }
 
-func openReloader(t *testing.T, files identity.Files) *identity.Reloader {
+func openReloader(t *testing.T, files identity.Files) *identity.CertReloader {
 	t.Helper()
-	k, err := identity.OpenReloader(files)
+	k, err := identity.OpenCertReloader(files)
 	if err != nil {
 		t.Fatal(err)
 	}

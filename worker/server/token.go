@@ -39,7 +39,7 @@ func (c Config) enrollWithToken() (Config, *os.File, error) {
 	if err != nil {
 		return c, nil, fmt.Errorf("--token: %w", err)
 	}
-	if err := token.RequirePromisedRole(identity.Worker); err != nil {
+	if err := token.RequireGrantsRole(identity.Worker); err != nil {
 		return c, nil, fmt.Errorf("--token: %w", err)
 	}
 	c.Token = ""

@@ -9,8 +9,8 @@ import (
 func newAttachedMachine(slots int) *Machine {
 	m := New(Config{Slots: slots})
 	m.Step(0, 1, Ticked{})
-	m.Step(0, 1, LinkOpened{m.SessionNumber()})
-	m.Step(0, 1, ResponseReceived{m.SessionNumber(), Response{Attached: &AttachResponse{LeaseDuration: 10 * time.Second, HeartbeatInterval: time.Second}}})
+	m.Step(0, 1, ConnectionOpened{m.SessionNumber()})
+	m.Step(0, 1, ResponseReceived{m.SessionNumber(), CoordinatorResponse{Attached: &AttachResponse{LeaseDuration: 10 * time.Second, HeartbeatInterval: time.Second}}})
 	return m
 }
 
@@ -28,7 +28,7 @@ func BenchmarkLeaseCycle(b *testing.B) {
 		}
 		return leases
 	}
-	m.Step(0, 1, ResponseReceived{m.SessionNumber(), Response{Grants: grant(held)}})
+	m.Step(0, 1, ResponseReceived{m.SessionNumber(), CoordinatorResponse{Grants: grant(held)}})
 	acks, ended := make([]OutcomeAck, burst), uint64(0)
 	b.ReportAllocs()
 	for b.Loop() {
@@ -37,7 +37,7 @@ func BenchmarkLeaseCycle(b *testing.B) {
 			acks[i].Fence.LeaseNumber = ended
 			m.Step(0, 1, LeaseFinished{Fence: acks[i].Fence, Result: true})
 		}
-		m.Step(0, 1, ResponseReceived{m.SessionNumber(), Response{Grants: grant(burst), Acks: acks}})
+		m.Step(0, 1, ResponseReceived{m.SessionNumber(), CoordinatorResponse{Grants: grant(burst), Acks: acks}})
 	}
 	b.ReportMetric(float64(b.N*burst)/b.Elapsed().Seconds(), "leases/s")
 }

@@ -11,14 +11,14 @@ import "time"
 
 // drainState is the state of a graceful shutdown.
 type drainState struct {
-	isActive         bool
-	leaveReason      ExitReason
-	hasKilledLeases  bool   // the deadline has passed, and the running leases were killed
-	deadline         Time   // the end of the grace period, or never
-	barrierHeartbeat uint64 // once this heartbeat is answered, no grant is in flight
-	// streamDeadline is when a drain without a deadline kills the leases of streams; otherwise it is never. Such a
+	isActive                bool
+	exitReason              ExitReason
+	hasKilledLeases         bool   // the deadline has passed, and the running leases were killed
+	deadline                Time   // the end of the grace period, or never
+	heartbeatAfterLastGrant uint64 // once this heartbeat is answered, no grant is in flight
+	// killStreamLeasesAt is when a drain without a deadline kills the leases of streams; otherwise it is never. Such a
 	// lease can last for minutes, and loses no work, because its stream resumes from a checkpoint on another worker.
-	streamDeadline Time
+	killStreamLeasesAt Time
 }
 
 // hasDeadline reports whether a drain is in progress that ends even if its leases don't.
@@ -37,19 +37,19 @@ func (m *Machine) startDrain(gracePeriod time.Duration) {
 		return
 	}
 
-	m.drain = drainState{isActive: true, deadline: deadline, streamDeadline: never}
+	m.drain = drainState{isActive: true, deadline: deadline, killStreamLeasesAt: never}
 	if deadline == never {
-		m.drain.streamDeadline = m.now.Add(DefaultDrainGracePeriod)
+		m.drain.killStreamLeasesAt = m.now.Add(DefaultDrainGracePeriod)
 	}
 
-	unstarted := m.leases.waiting
-	m.leases.waiting = nil
+	unstarted := m.leases.waitingForSlot
+	m.leases.waitingForSlot = nil
 	for _, e := range unstarted {
 		m.reportOutcome(e, nil, 0) // without a result, the outcome returns the lease
 	}
 
-	m.pendingMessage.IsDraining = m.link.phase >= linkAttaching
-	if m.link.phase == linkAttached {
+	m.pendingRequest.IsDraining = m.conn.phase >= connAttaching
+	if m.conn.phase == connAttached {
 		m.scheduleDrainHeartbeat()
 	}
 }
@@ -58,19 +58,19 @@ func (m *Machine) startDrain(gracePeriod time.Duration) {
 // coordinator granted before this message either arrives before the heartbeat's answer, or is withdrawn without
 // being sent. So after that answer, no grant is in flight.
 func (m *Machine) scheduleDrainHeartbeat() {
-	m.link.nextHeartbeatAt = m.now
-	m.drain.barrierHeartbeat = m.link.lastSentHeartbeat + 1
+	m.conn.nextHeartbeatAt = m.now
+	m.drain.heartbeatAfterLastGrant = m.conn.lastSentHeartbeatSeq + 1
 }
 
 // enforceDrainDeadline kills the running leases at the end of the grace period. In a drain without a deadline, it
-// kills only the leases of streams, at streamDeadline.
+// kills only the leases of streams, at killStreamLeasesAt.
 func (m *Machine) enforceDrainDeadline() {
 	if !m.drain.isActive || m.drain.hasKilledLeases || m.now < m.nextDrainDeadline() {
 		return
 	}
 
 	m.drain.hasKilledLeases = m.now >= m.drain.deadline
-	m.drain.streamDeadline = never
+	m.drain.killStreamLeasesAt = never
 	for _, e := range m.leases.inGrantOrder() {
 		if e.phase == leaseRunning && (m.drain.hasKilledLeases || e.lease.IsStream) {
 			m.killLease(e, killedByDrainTimeout)
@@ -90,9 +90,9 @@ func (m *Machine) hasDrained() bool {
 		return true
 	}
 
-	l := &m.link
-	hasNoCoordinator := l.phase < linkAttaching
-	isDrainAcknowledged := l.phase == linkAttached && l.lastAckedHeartbeat >= d.barrierHeartbeat
+	l := &m.conn
+	hasNoCoordinator := l.phase < connAttaching
+	isDrainAcknowledged := l.phase == connAttached && l.lastAckedHeartbeatSeq >= d.heartbeatAfterLastGrant
 	holdsNothing := len(m.leases.byFence) == 0 && !m.hasLocalOutputs
 	return holdsNothing && (hasNoCoordinator || isDrainAcknowledged)
 }
@@ -103,7 +103,7 @@ func (m *Machine) nextDrainDeadline() Time {
 	case !m.drain.isActive:
 		return never
 	case !m.drain.hasKilledLeases:
-		return min(m.drain.deadline, m.drain.streamDeadline)
+		return min(m.drain.deadline, m.drain.killStreamLeasesAt)
 	}
 	return m.drain.deadline.Add(PostDrainTimeout)
 }

@@ -5,11 +5,11 @@ import "time"
 // Event is an input of Step. It is one of the types below, passed by value.
 type Event interface{ isEvent() }
 
-// LinkOpened reports that the link requested by OpenLink is open. Nothing has been sent on it yet.
-type LinkOpened struct{ Session Number }
+// ConnectionOpened reports that the link requested by OpenConnection is open. Nothing has been sent on it yet.
+type ConnectionOpened struct{ Session Number }
 
-// LinkBroken reports that a link failed to open, or broke.
-type LinkBroken struct {
+// ConnectionBroken reports that a link failed to open, or broke.
+type ConnectionBroken struct {
 	Session Number
 	Reason  BreakReason
 }
@@ -37,7 +37,7 @@ type LeaderElected struct{ Term uint64 }
 // ResponseReceived carries a message from the coordinator.
 type ResponseReceived struct {
 	Session  Number
-	Response Response
+	Response CoordinatorResponse
 }
 
 // BytesReceived reports when bytes last arrived from the coordinator, even if they were only a part of a message. The
@@ -67,8 +67,8 @@ type DrainRequested struct {
 	GracePeriod time.Duration
 }
 
-// ProgressMade reports progress that the coordinator should learn before the next heartbeat is due.
-type ProgressMade struct{}
+// UrgentProgressMade reports progress that the coordinator should learn before the next heartbeat is due.
+type UrgentProgressMade struct{}
 
 // LocalOutputsChanged reports whether the worker keeps outputs for other workers. While it does, the worker doesn't
 // count as idle, and a drain doesn't finish.
@@ -77,14 +77,14 @@ type LocalOutputsChanged struct{ HasLocalOutputs bool }
 // Ticked reports that time has passed. It is the first event, and the answer to each ScheduleWake.
 type Ticked struct{}
 
-func (LinkOpened) isEvent()          {}
-func (LinkBroken) isEvent()          {}
+func (ConnectionOpened) isEvent()    {}
+func (ConnectionBroken) isEvent()    {}
 func (LeaderElected) isEvent()       {}
 func (ResponseReceived) isEvent()    {}
 func (BytesReceived) isEvent()       {}
 func (LeaseFinished) isEvent()       {}
 func (DrainRequested) isEvent()      {}
-func (ProgressMade) isEvent()        {}
+func (UrgentProgressMade) isEvent()  {}
 func (LocalOutputsChanged) isEvent() {}
 func (Ticked) isEvent()              {}
 
@@ -92,17 +92,17 @@ func (Ticked) isEvent()              {}
 // The shell executes the orders in the sequence in which Step returns them.
 type Order interface{ isOrder() }
 
-// OpenLink opens a new link. It closes any earlier link, and drops that link's unsent and unread
-// messages. The shell responds with LinkOpened or LinkBroken for the same number.
-type OpenLink struct{ Session Number }
+// OpenConnection opens a new link. It closes any earlier link, and drops that link's unsent and unread
+// messages. The shell responds with ConnectionOpened or ConnectionBroken for the same number.
+type OpenConnection struct{ Session Number }
 
-// SendMessage sends a message. The shell should merge messages that queue up during a write.
-type SendMessage struct {
+// SendRequest sends a message. The shell should merge messages that queue up during a write.
+type SendRequest struct {
 	Session Number
-	Message Message
+	Request WorkerRequest
 }
 
-// SendHeartbeat sends a heartbeat. It must not queue behind any SendMessage.
+// SendHeartbeat sends a heartbeat. It must not queue behind any SendRequest.
 type SendHeartbeat struct {
 	Session  Number
 	Sequence uint64
@@ -128,18 +128,18 @@ type DiscardOutput struct{ Outcome Outcome }
 // ExitAfterDrain closes the link and ends the worker, after a drain.
 type ExitAfterDrain struct{ Reason ExitReason }
 
-// ExitAfterRefusal closes the link, stops the running leases and ends the worker, because the coordinator refuses it.
-type ExitAfterRefusal struct{}
+// ExitAfterAttachRefused closes the link, stops the running leases and ends the worker, because the coordinator refuses it.
+type ExitAfterAttachRefused struct{}
 
 // ScheduleWake sets the timer for the next Ticked. It replaces the previous ScheduleWake.
 type ScheduleWake struct{ At Time }
 
-func (OpenLink) isOrder()         {}
-func (SendMessage) isOrder()      {}
-func (SendHeartbeat) isOrder()    {}
-func (StartLease) isOrder()       {}
-func (KillLease) isOrder()        {}
-func (DiscardOutput) isOrder()    {}
-func (ExitAfterDrain) isOrder()   {}
-func (ExitAfterRefusal) isOrder() {}
-func (ScheduleWake) isOrder()     {}
+func (OpenConnection) isOrder()         {}
+func (SendRequest) isOrder()            {}
+func (SendHeartbeat) isOrder()          {}
+func (StartLease) isOrder()             {}
+func (KillLease) isOrder()              {}
+func (DiscardOutput) isOrder()          {}
+func (ExitAfterDrain) isOrder()         {}
+func (ExitAfterAttachRefused) isOrder() {}
+func (ScheduleWake) isOrder()           {}

@@ -11,9 +11,9 @@ const (
 	// finalKillLeadTime is how long before Config.ExitDeadline the running leases are killed.
 	finalKillLeadTime = PostDrainTimeout + time.Second
 
-	// unackedIdleExitFactor is the factor by which Config.IdleTimeout grows while the worker has unacknowledged
+	// unackedIdleTimeoutFactor is the factor by which Config.IdleTimeout grows while the worker has unacknowledged
 	// outcomes and no coordinator.
-	unackedIdleExitFactor = 5
+	unackedIdleTimeoutFactor = 5
 	// minDetachedRunTime is the minimum time for which a worker without a coordinator lets its leases run before it
 	// exits. A limit is needed because some leases never end without a coordinator, such as leases that wait for
 	// permits.
@@ -44,19 +44,19 @@ func (m *Machine) idleExitDeadline() (Time, ExitReason) {
 	limit := m.config.IdleTimeout
 	holdsWork := len(m.leases.byFence) > 0 || m.hasLocalOutputs
 	// The min keeps the product from overflowing.
-	extendedLimit := unackedIdleExitFactor * min(limit, time.Duration(never)/unackedIdleExitFactor)
+	extendedLimit := unackedIdleTimeoutFactor * min(limit, time.Duration(never)/unackedIdleTimeoutFactor)
 
 	switch {
 	case limit == 0, m.drain.hasDeadline(), holdsWork && m.IsAttached():
 		return never, ExitRequested
 	case m.IsAttached():
 		return m.idleSince.Add(limit), ExitIdle
-	case !m.link.hasEverAttached():
+	case !m.conn.hasEverAttached():
 		return m.idleSince.Add(limit), ExitNeverAttached
 	case m.leases.runningCount > 0:
-		return m.link.lastByteAt.Add(max(extendedLimit, minDetachedRunTime)), ExitCoordinatorLost
+		return m.conn.lastByteReceivedAt.Add(max(extendedLimit, minDetachedRunTime)), ExitCoordinatorLost
 	case holdsWork:
-		return max(m.idleSince, m.link.lastByteAt).Add(extendedLimit), ExitCoordinatorLost
+		return max(m.idleSince, m.conn.lastByteReceivedAt).Add(extendedLimit), ExitCoordinatorLost
 	}
 	return m.idleSince.Add(limit), ExitCoordinatorLost
 }
@@ -65,22 +65,22 @@ func (m *Machine) idleExitDeadline() (Time, ExitReason) {
 func (m *Machine) drainIfIdle() {
 	if at, reason := m.idleExitDeadline(); m.now >= at {
 		m.startDrain(time.Nanosecond) // 0 would select the default
-		m.drain.leaveReason = reason
+		m.drain.exitReason = reason
 	}
 }
 
-// finalDrainAt returns the time at which Config.ExitDeadline starts a drain, or shortens a drain in progress.
-func (m *Machine) finalDrainAt() Time {
-	if m.config.ExitDeadline == 0 || m.drain.leaveReason == ExitTimeLimit {
+// timeLimitDrainAt returns the time at which Config.ExitDeadline starts a drain, or shortens a drain in progress.
+func (m *Machine) timeLimitDrainAt() Time {
+	if m.config.ExitDeadline == 0 || m.drain.exitReason == ExitTimeLimit {
 		return never
 	}
 	return m.config.ExitDeadline.Add(-FinalDrainLeadTime)
 }
 
-func (m *Machine) drainIfExitIsNear() {
-	if m.now >= m.finalDrainAt() {
+func (m *Machine) drainIfTimeLimitIsNear() {
+	if m.now >= m.timeLimitDrainAt() {
 		m.startDrain(m.remainingRunTime())
-		m.drain.leaveReason = ExitTimeLimit
+		m.drain.exitReason = ExitTimeLimit
 	}
 }
 
@@ -94,5 +94,5 @@ func (m *Machine) remainingRunTime() time.Duration {
 
 func (m *Machine) nextExitDeadline() Time {
 	idle, _ := m.idleExitDeadline()
-	return min(idle, m.finalDrainAt())
+	return min(idle, m.timeLimitDrainAt())
 }

@@ -15,13 +15,13 @@ import "time"
 // coordinator answers heartbeats at once, on the same path as grants. Acknowledgements would not work for this,
 // because they wait for the log. While short leases run, one heartbeat is always in flight.
 type flowControl struct {
-	unspentCredit   int           // leases that the coordinator may still grant
-	prefetchDepth   int           // leases to prefetch; 0 before the first measurement
-	roundTripTime   time.Duration // smoothed; 0 before the first measurement
-	endedLeaseCount uint64        // since the worker started
-	// sawShortLease means that a lease has ended since the last heartbeat, and that it was short enough to prefetch.
-	sawShortLease bool
-	sawIdleSlot   bool // a slot was idle since the last measurement
+	unspentLeaseCredit int           // leases that the coordinator may still grant
+	prefetchDepth      int           // leases to prefetch; 0 before the first measurement
+	roundTripTime      time.Duration // smoothed; 0 before the first measurement
+	endedLeaseCount    uint64        // since the worker started
+	// sawLeaseWorthPrefetching means that a lease has ended since the last heartbeat, and that it was short enough to prefetch.
+	sawLeaseWorthPrefetching bool
+	sawIdleSlot              bool // a slot was idle since the last measurement
 }
 
 // maxPrefetchRoundTrips limits prefetching to leases that take at most this many round trips.
@@ -33,7 +33,7 @@ func (f *flowControl) maxPrefetchDuration() time.Duration {
 
 func (f *flowControl) recordLeaseEnd(duration time.Duration) {
 	f.endedLeaseCount++
-	f.sawShortLease = f.sawShortLease || duration <= f.maxPrefetchDuration()
+	f.sawLeaseWorthPrefetching = f.sawLeaseWorthPrefetching || duration <= f.maxPrefetchDuration()
 }
 
 // updatePrefetchDepth updates the prefetch depth from one round trip and the number of leases that ended during it. It
@@ -55,19 +55,19 @@ func (f *flowControl) updatePrefetchDepth(roundTrip time.Duration, leasesEnded u
 	f.sawIdleSlot = false
 }
 
-// topUpCredit sends enough credit to fill the slots and the prefetch depth.
-func (m *Machine) topUpCredit() {
-	canSend := m.link.phase == linkAttached || m.pendingMessage.Attach != nil
+// topUpLeaseCredit sends enough credit to fill the slots and the prefetch depth.
+func (m *Machine) topUpLeaseCredit() {
+	canSend := m.conn.phase == connAttached || m.pendingRequest.Attach != nil
 	if !canSend || m.drain.isActive || m.leases.isOutcomeBufferFull() {
 		return
 	}
 
 	flow := &m.flowControl
 	wanted := m.config.Slots + flow.prefetchDepth
-	held := len(m.leases.waiting) + m.leases.runningCount - m.leases.slotSharerCount // slot sharers cost no credit
-	if credit := wanted - held - flow.unspentCredit; credit > 0 {
-		m.pendingMessage.Credit = credit
-		m.pendingMessage.MaxPrefetchDuration = flow.maxPrefetchDuration()
-		flow.unspentCredit += credit
+	held := len(m.leases.waitingForSlot) + m.leases.runningCount - m.leases.slotSharingLeaseCount // slot sharers cost no credit
+	if credit := wanted - held - flow.unspentLeaseCredit; credit > 0 {
+		m.pendingRequest.LeaseCredit = credit
+		m.pendingRequest.MaxPrefetchDuration = flow.maxPrefetchDuration()
+		flow.unspentLeaseCredit += credit
 	}
 }

@@ -16,19 +16,19 @@ type inflightHeartbeat struct {
 // the first round-trip time. Real heartbeats are numbered from 1.
 const attachSequence = 0
 
-// progressHeartbeatDelay is the delay between a ProgressMade event and the heartbeat that reports the progress. The
+// progressHeartbeatDelay is the delay between a UrgentProgressMade event and the heartbeat that reports the progress. The
 // delay limits the rate of such heartbeats.
 const progressHeartbeatDelay = 50 * time.Millisecond
 
 // maybeSendHeartbeat sends a heartbeat when one is due. While short leases run, it sends extra heartbeats to measure
 // the round trip.
 func (m *Machine) maybeSendHeartbeat() {
-	l := &m.link
-	if l.phase != linkAttached {
+	l := &m.conn
+	if l.phase != connAttached {
 		return
 	}
 	isDue := m.now >= l.nextHeartbeatAt
-	needsMeasurement := m.flowControl.sawShortLease && len(l.inflightHeartbeats) == 0
+	needsMeasurement := m.flowControl.sawLeaseWorthPrefetching && len(l.inflightHeartbeats) == 0
 	if !isDue && !needsMeasurement {
 		return
 	}
@@ -36,28 +36,28 @@ func (m *Machine) maybeSendHeartbeat() {
 	if isDue {
 		l.nextHeartbeatAt = m.now.Add(l.heartbeatInterval)
 	}
-	l.lastSentHeartbeat++
-	m.trackHeartbeat(l.lastSentHeartbeat)
-	m.flowControl.sawShortLease = false
-	m.emitOrder(SendHeartbeat{Session: l.sessionNumber, Sequence: l.lastSentHeartbeat, IncludeProgress: isDue})
+	l.lastSentHeartbeatSeq++
+	m.trackHeartbeat(l.lastSentHeartbeatSeq)
+	m.flowControl.sawLeaseWorthPrefetching = false
+	m.emitOrder(SendHeartbeat{Session: l.sessionNumber, Sequence: l.lastSentHeartbeatSeq, IncludeProgress: isDue})
 }
 
 // trackHeartbeat records that a heartbeat is being sent now.
 func (m *Machine) trackHeartbeat(sequence uint64) {
 	heartbeat := inflightHeartbeat{sequence: sequence, sentAt: m.now, endedLeasesAtSend: m.flowControl.endedLeaseCount}
-	m.link.inflightHeartbeats = append(m.link.inflightHeartbeats, heartbeat)
+	m.conn.inflightHeartbeats = append(m.conn.inflightHeartbeats, heartbeat)
 }
 
 // handleHeartbeatAck removes all heartbeats up to a sequence number, and measures their round trips.
 func (m *Machine) handleHeartbeatAck(sequence uint64) {
-	l := &m.link
+	l := &m.conn
 	acked := 0
 	for _, heartbeat := range l.inflightHeartbeats {
 		if heartbeat.sequence > sequence {
 			break
 		}
 		acked++
-		l.lastAckedHeartbeat = heartbeat.sequence
+		l.lastAckedHeartbeatSeq = heartbeat.sequence
 
 		leasesEnded := m.flowControl.endedLeaseCount - heartbeat.endedLeasesAtSend
 		m.flowControl.updatePrefetchDepth(m.now.Sub(heartbeat.sentAt), leasesEnded, m.config.Slots)

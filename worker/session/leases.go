@@ -14,13 +14,13 @@ import (
 
 // leaseTable holds the waiting leases, the running leases and the unacknowledged outcomes.
 type leaseTable struct {
-	byFence             map[Fence]*leaseEntry
-	waiting             []*leaseEntry // in grant order
-	runningCount        int
-	slotSharerCount     int // how many of the running leases are slot sharers
-	slotsInUse          int
-	unackedOutcomeCount int
-	unackedOutcomeBytes int64 // the sum of the outcomes' memoryBytes
+	byFence               map[Fence]*leaseEntry
+	waitingForSlot        []*leaseEntry // in grant order
+	runningCount          int
+	slotSharingLeaseCount int // how many of the running leases are slot sharers
+	slotsInUse            int
+	unackedOutcomeCount   int
+	unackedOutcomeBytes   int64 // the sum of the outcomes' memoryBytes
 }
 
 // leaseEntry is a lease that the worker holds, and later that lease's outcome.
@@ -63,15 +63,15 @@ func (l *leaseTable) isOutcomeBufferFull() bool {
 
 // handleGrant queues a new lease. During a drain, it gives the lease back to the coordinator at once.
 func (m *Machine) handleGrant(lease Lease) {
-	if !lease.IsSlotSharer {
-		m.flowControl.unspentCredit--
+	if !lease.SharesSlot {
+		m.flowControl.unspentLeaseCredit--
 	}
 	if m.leases.byFence[lease.Fence] != nil {
 		return // a duplicate grant
 	}
 
 	lease.Slots = min(max(lease.Slots, 1), m.config.Slots)
-	if lease.IsSlotSharer {
+	if lease.SharesSlot {
 		lease.Slots = 0
 	}
 	e := &leaseEntry{lease: lease}
@@ -80,11 +80,11 @@ func (m *Machine) handleGrant(lease Lease) {
 	switch {
 	case m.drain.isActive:
 		m.returnUnstartedLease(e)
-	case lease.IsSlotSharer:
-		m.leases.slotSharerCount++
+	case lease.SharesSlot:
+		m.leases.slotSharingLeaseCount++
 		m.startLease(e)
 	default:
-		m.leases.waiting = append(m.leases.waiting, e)
+		m.leases.waitingForSlot = append(m.leases.waitingForSlot, e)
 	}
 }
 
@@ -100,13 +100,13 @@ func (m *Machine) startLease(e *leaseEntry) {
 // the leases behind it.
 func (m *Machine) startWaitingLeases() {
 	l := &m.leases
-	for len(l.waiting) > 0 && !l.isOutcomeBufferFull() {
-		e := l.waiting[0]
+	for len(l.waitingForSlot) > 0 && !l.isOutcomeBufferFull() {
+		e := l.waitingForSlot[0]
 		if l.slotsInUse+e.lease.Slots > m.config.Slots {
 			break
 		}
-		l.waiting[0] = nil
-		l.waiting = l.waiting[1:]
+		l.waitingForSlot[0] = nil
+		l.waitingForSlot = l.waitingForSlot[1:]
 		m.startLease(e)
 	}
 
@@ -124,8 +124,8 @@ func (m *Machine) handleLeaseFinished(event LeaseFinished) {
 
 	m.leases.runningCount--
 	m.leases.slotsInUse -= e.lease.Slots
-	if e.lease.IsSlotSharer {
-		m.leases.slotSharerCount--
+	if e.lease.SharesSlot {
+		m.leases.slotSharingLeaseCount--
 	} else {
 		m.flowControl.recordLeaseEnd(m.now.Sub(e.startedAt))
 	}
@@ -134,7 +134,7 @@ func (m *Machine) handleLeaseFinished(event LeaseFinished) {
 
 // returnUnstartedLease gives a lease that has not started back to the coordinator.
 func (m *Machine) returnUnstartedLease(e *leaseEntry) {
-	m.leases.waiting = slices.DeleteFunc(m.leases.waiting, func(w *leaseEntry) bool { return w == e })
+	m.leases.waitingForSlot = slices.DeleteFunc(m.leases.waitingForSlot, func(w *leaseEntry) bool { return w == e })
 	m.reportOutcome(e, nil, 0)
 }
 
@@ -146,8 +146,8 @@ func (m *Machine) reportOutcome(e *leaseEntry, result any, bytes int64) {
 	e.resultBytes = bytes
 	m.leases.unackedOutcomeCount++
 	m.leases.unackedOutcomeBytes += e.memoryBytes()
-	if m.link.phase == linkAttached {
-		m.pendingMessage.Outcomes = append(m.pendingMessage.Outcomes, e.outcome())
+	if m.conn.phase == connAttached {
+		m.pendingRequest.Outcomes = append(m.pendingRequest.Outcomes, e.outcome())
 	}
 }
 

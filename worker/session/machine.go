@@ -8,7 +8,7 @@ type Machine struct {
 
 	leases      leaseTable
 	flowControl flowControl
-	link        linkState
+	conn        connState
 	drain       drainState
 
 	// idleSince is when the worker last ran a lease or held an output. If it has done neither, idleSince is the
@@ -16,7 +16,7 @@ type Machine struct {
 	idleSince       Time
 	hasLocalOutputs bool // the worker keeps outputs for other workers
 
-	pendingMessage  Message // the message that the current Step sends to the coordinator
+	pendingRequest  WorkerRequest // the message that the current Step sends to the coordinator
 	pendingOrders   []Order
 	scheduledWakeAt Time // the time in the last ScheduleWake
 	isWakeScheduled bool // the last ScheduleWake has not fired yet
@@ -33,7 +33,7 @@ func New(config Config) *Machine {
 	}
 
 	m := &Machine{config: config, leases: leaseTable{byFence: map[Fence]*leaseEntry{}}}
-	m.link.sessionNumber = config.SessionNumberBase
+	m.conn.sessionNumber = config.SessionNumberBase
 	return m
 }
 
@@ -46,16 +46,16 @@ func (m *Machine) Step(at Time, seed uint64, e Event) []Order {
 	}
 	m.now = max(m.now, at)
 	m.randomSeed = seed
-	m.pendingMessage = Message{}
+	m.pendingRequest = WorkerRequest{}
 	m.pendingOrders = nil
 
 	// Apply BytesReceived before checking for expiry, because it reports bytes that arrived earlier.
 	if e, ok := e.(BytesReceived); ok {
-		m.link.recordBytesReceived(e)
+		m.conn.recordBytesReceived(e)
 	}
 	// Check for expiry before handling the event, so that the event doesn't see an expired lease as live.
-	m.enforceLinkDeadlines()
-	m.drainIfExitIsNear()
+	m.enforceConnectionDeadlines()
+	m.drainIfTimeLimitIsNear()
 	m.enforceDrainDeadline()
 	m.resetIdleTimerIfBusy()
 
@@ -64,17 +64,17 @@ func (m *Machine) Step(at Time, seed uint64, e Event) []Order {
 	// Act on the new state. Whatever the step has to tell the coordinator is sent as one message.
 	m.startWaitingLeases()
 	m.drainIfIdle()
-	m.topUpCredit()
-	m.flushPendingMessage()
+	m.topUpLeaseCredit()
+	m.flushPendingRequest()
 	m.maybeSendHeartbeat()
 
 	switch {
-	case m.link.isRefusalFinal:
+	case m.conn.isRefusalFinal:
 		m.hasExited = true
-		m.emitOrder(ExitAfterRefusal{})
+		m.emitOrder(ExitAfterAttachRefused{})
 	case m.hasDrained():
 		m.hasExited = true
-		m.emitOrder(ExitAfterDrain{Reason: m.drain.leaveReason})
+		m.emitOrder(ExitAfterDrain{Reason: m.drain.exitReason})
 	default:
 		m.scheduleWake()
 	}
@@ -83,10 +83,10 @@ func (m *Machine) Step(at Time, seed uint64, e Event) []Order {
 
 func (m *Machine) handleEvent(e Event) {
 	switch e := e.(type) {
-	case LinkOpened:
-		m.handleLinkOpened(e.Session)
-	case LinkBroken:
-		m.handleLinkBroken(e)
+	case ConnectionOpened:
+		m.handleConnectionOpened(e.Session)
+	case ConnectionBroken:
+		m.handleConnectionBroken(e)
 	case LeaderElected:
 		m.handleLeaderElected(e.Term)
 	case ResponseReceived:
@@ -95,8 +95,8 @@ func (m *Machine) handleEvent(e Event) {
 		m.handleLeaseFinished(e)
 	case DrainRequested:
 		m.startDrain(e.GracePeriod)
-	case ProgressMade:
-		m.link.nextHeartbeatAt = min(m.link.nextHeartbeatAt, m.now.Add(progressHeartbeatDelay))
+	case UrgentProgressMade:
+		m.conn.nextHeartbeatAt = min(m.conn.nextHeartbeatAt, m.now.Add(progressHeartbeatDelay))
 	case LocalOutputsChanged:
 		m.hasLocalOutputs = e.HasLocalOutputs
 		m.idleSince = m.now
@@ -107,10 +107,10 @@ func (m *Machine) handleEvent(e Event) {
 }
 
 // SessionNumber returns the number of the latest session.
-func (m *Machine) SessionNumber() Number { return m.link.sessionNumber }
+func (m *Machine) SessionNumber() Number { return m.conn.sessionNumber }
 
 // IsAttached reports whether a coordinator has answered the latest attach.
-func (m *Machine) IsAttached() bool { return m.link.phase == linkAttached }
+func (m *Machine) IsAttached() bool { return m.conn.phase == connAttached }
 
 // IsDraining reports whether the worker is about to leave.
 func (m *Machine) IsDraining() bool { return m.drain.isActive }
@@ -119,13 +119,13 @@ func (m *Machine) IsDraining() bool { return m.drain.isActive }
 func (m *Machine) RunningLeaseCount() int { return m.leases.runningCount }
 
 // WaitingLeaseCount returns the number of leases that wait for a slot.
-func (m *Machine) WaitingLeaseCount() int { return len(m.leases.waiting) }
+func (m *Machine) WaitingLeaseCount() int { return len(m.leases.waitingForSlot) }
 
 // UnackedOutcomeCount returns the number of outcomes that wait for an acknowledgement.
 func (m *Machine) UnackedOutcomeCount() int { return m.leases.unackedOutcomeCount }
 
-// UnspentCredit returns how many leases the coordinator may still grant.
-func (m *Machine) UnspentCredit() int { return m.flowControl.unspentCredit }
+// UnspentLeaseCredit returns how many leases the coordinator may still grant.
+func (m *Machine) UnspentLeaseCredit() int { return m.flowControl.unspentLeaseCredit }
 
 func (m *Machine) emitOrder(order Order) {
 	if m.pendingOrders == nil {
@@ -137,16 +137,16 @@ func (m *Machine) emitOrder(order Order) {
 // initialOrderCapacity is enough for the orders of most steps.
 const initialOrderCapacity = 3
 
-// flushPendingMessage sends this step's message, unless it is empty.
-func (m *Machine) flushPendingMessage() {
-	if !m.pendingMessage.isEmpty() {
-		m.emitOrder(SendMessage{Session: m.link.sessionNumber, Message: m.pendingMessage})
+// flushPendingRequest sends this step's message, unless it is empty.
+func (m *Machine) flushPendingRequest() {
+	if !m.pendingRequest.isEmpty() {
+		m.emitOrder(SendRequest{Session: m.conn.sessionNumber, Request: m.pendingRequest})
 	}
 }
 
 // scheduleWake emits a ScheduleWake if the next deadline has changed.
 func (m *Machine) scheduleWake() {
-	next := min(m.nextLinkDeadline(), m.nextDrainDeadline(), m.nextExitDeadline())
+	next := min(m.nextConnectionDeadline(), m.nextDrainDeadline(), m.nextExitDeadline())
 	isAlreadyScheduled := m.isWakeScheduled && next == m.scheduledWakeAt
 	if next == never || isAlreadyScheduled {
 		return

@@ -11,21 +11,21 @@ import (
 
 // machineModel sends random events to a machine, and checks it against a simpler model.
 type machineModel struct {
-	t             *rapid.T
-	machine       *Machine
-	slots         int
-	now           Time
-	sessionNumber Number // the session number of the last OpenLink
-	isLinkOpen    bool
-	isAttached    bool
-	grantCount    uint64
-	unspentCredit int
-	waiting       fenceSet
-	running       fenceSet
-	unacked       fenceSet // finished, and not acknowledged
-	slotsByFence  map[Fence]int
-	wakeAt        Time
-	hasExited     bool
+	t                *rapid.T
+	machine          *Machine
+	slots            int
+	now              Time
+	sessionNumber    Number // the session number of the last OpenConnection
+	isConnectionOpen bool
+	isAttached       bool
+	grantCount       uint64
+	unspentCredit    int
+	waiting          fenceSet
+	running          fenceSet
+	unacked          fenceSet // finished, and not acknowledged
+	slotsByFence     map[Fence]int
+	wakeAt           Time
+	hasExited        bool
 }
 
 type fenceSet map[Fence]bool
@@ -53,12 +53,12 @@ func (w *machineModel) step(e Event) {
 // applyOrder applies an order to the model, and checks that the order was expected.
 func (w *machineModel) applyOrder(e Order) {
 	switch e := e.(type) {
-	case OpenLink:
+	case OpenConnection:
 		if e.Session <= w.sessionNumber {
 			w.t.Fatalf("session %d follows %d", e.Session, w.sessionNumber)
 		}
-		w.sessionNumber, w.isLinkOpen, w.isAttached, w.unspentCredit = e.Session, false, false, 0
-	case SendMessage:
+		w.sessionNumber, w.isConnectionOpen, w.isAttached, w.unspentCredit = e.Session, false, false, 0
+	case SendRequest:
 		w.checkSentMessage(e)
 	case SendHeartbeat:
 		if !w.isAttached || e.Session != w.sessionNumber {
@@ -85,17 +85,17 @@ func (w *machineModel) applyOrder(e Order) {
 	}
 }
 
-func (w *machineModel) checkSentMessage(e SendMessage) {
-	attach := e.Message.Attach
-	early := attach == nil && (e.Message.Credit > 0 || len(e.Message.Outcomes) > 0)
-	if e.Session != w.sessionNumber || !w.isLinkOpen || !w.isAttached && early {
+func (w *machineModel) checkSentMessage(e SendRequest) {
+	attach := e.Request.Attach
+	early := attach == nil && (e.Request.LeaseCredit > 0 || len(e.Request.Outcomes) > 0)
+	if e.Session != w.sessionNumber || !w.isConnectionOpen || !w.isAttached && early {
 		w.t.Fatalf("sent to a link that does not listen: %+v", e)
 	}
-	w.unspentCredit += e.Message.Credit
+	w.unspentCredit += e.Request.LeaseCredit
 	if attach != nil {
 		w.checkHeldLeases(attach)
 	}
-	for _, o := range e.Message.Outcomes {
+	for _, o := range e.Request.Outcomes {
 		f := o.Lease.Fence
 		if w.running[f] {
 			w.t.Fatalf("reported %v, which still runs", f)
@@ -146,15 +146,15 @@ func (w *machineModel) checkInvariants() {
 	if got := w.machine.RunningLeaseCount(); got != len(w.running) {
 		w.t.Fatalf("%d leases run, the machine says %d", len(w.running), got)
 	}
-	if w.isAttached && w.machine.UnspentCredit() != w.unspentCredit {
-		w.t.Fatalf("%d leases may be granted, the machine says %d", w.unspentCredit, w.machine.UnspentCredit())
+	if w.isAttached && w.machine.UnspentLeaseCredit() != w.unspentCredit {
+		w.t.Fatalf("%d leases may be granted, the machine says %d", w.unspentCredit, w.machine.UnspentLeaseCredit())
 	}
 	if w.isAttached && !w.machine.drain.isActive && w.unspentCredit+len(w.running)+w.machine.WaitingLeaseCount() < w.slots {
 		w.t.Fatalf("%d leases run and %d may be granted: a slot starves", len(w.running), w.unspentCredit)
 	}
 }
 
-func (w *machineModel) deliverResponse(r Response) {
+func (w *machineModel) deliverResponse(r CoordinatorResponse) {
 	if w.isAttached {
 		w.step(ResponseReceived{w.sessionNumber, r})
 	}
@@ -177,15 +177,15 @@ func (w *machineModel) actions() map[string]func(*rapid.T) {
 			w.now = w.now.Add(time.Duration(rapid.IntRange(1, 2000).Draw(t, "ms")) * time.Millisecond)
 			w.step(Ticked{})
 		},
-		"open": func(*rapid.T) { w.openLink() },
+		"open": func(*rapid.T) { w.openConnection() },
 		"attach": func(t *rapid.T) {
-			w.openLink()
+			w.openConnection()
 			w.attach(rapid.Bool().Draw(t, "keep"))
 		},
 		"break": func(t *rapid.T) {
 			if seldom(t, 9) {
 				w.isAttached = false
-				w.step(LinkBroken{w.sessionNumber, BreakReason(rapid.IntRange(0, int(BreakRefusedTemporarily)).Draw(t, "why"))})
+				w.step(ConnectionBroken{w.sessionNumber, BreakReason(rapid.IntRange(0, int(BreakRefusedTemporarily)).Draw(t, "why"))})
 				w.hasExited = w.hasExited || w.machine.hasExited
 			}
 		},
@@ -205,15 +205,17 @@ func (w *machineModel) actions() map[string]func(*rapid.T) {
 		"ack": func(t *rapid.T) {
 			if f, ok := w.pickFence(w.unacked); ok && w.isAttached {
 				delete(w.unacked, f)
-				w.deliverResponse(Response{Acks: []OutcomeAck{{f, rapid.Bool().Draw(t, "refused")}}})
+				w.deliverResponse(CoordinatorResponse{Acks: []OutcomeAck{{f, rapid.Bool().Draw(t, "refused")}}})
 			}
 		},
 		"revoke": func(t *rapid.T) {
 			if f, ok := w.pickFence(w.waiting); ok {
-				w.deliverResponse(Response{Revocations: []Revocation{{f, rapid.Bool().Draw(t, "if waiting")}}})
+				w.deliverResponse(CoordinatorResponse{Revocations: []Revocation{{f, rapid.Bool().Draw(t, "if waiting")}}})
 			}
 		},
-		"heard": func(*rapid.T) { w.deliverResponse(Response{AckedHeartbeat: w.machine.link.lastSentHeartbeat}) },
+		"heard": func(*rapid.T) {
+			w.deliverResponse(CoordinatorResponse{AckedHeartbeat: w.machine.conn.lastSentHeartbeatSeq})
+		},
 		"drain": func(t *rapid.T) {
 			if seldom(t, 99) {
 				w.step(DrainRequested{})
@@ -222,25 +224,25 @@ func (w *machineModel) actions() map[string]func(*rapid.T) {
 	}
 }
 
-func (w *machineModel) openLink() {
-	if w.machine.link.phase == linkConnecting {
-		w.isLinkOpen = true
-		w.step(LinkOpened{w.sessionNumber})
+func (w *machineModel) openConnection() {
+	if w.machine.conn.phase == connConnecting {
+		w.isConnectionOpen = true
+		w.step(ConnectionOpened{w.sessionNumber})
 	}
 }
 
 // attach answers the machine's attach. If keep is true, all leases that the machine has listed may continue.
 // Otherwise none may.
 func (w *machineModel) attach(keep bool) {
-	if w.machine.link.phase != linkAttaching {
+	if w.machine.conn.phase != connAttaching {
 		return
 	}
-	a := &AttachResponse{Term: w.machine.link.term + 1, LeaseDuration: testLease, HeartbeatInterval: testHeartbeat}
+	a := &AttachResponse{LeaderTerm: w.machine.conn.leaderTerm + 1, LeaseDuration: testLease, HeartbeatInterval: testHeartbeat}
 	if keep {
 		a.LeasesToKeep = slices.AppendSeq(slices.Collect(maps.Keys(w.waiting)), maps.Keys(w.running))
 	}
 	w.isAttached = true
-	w.step(ResponseReceived{w.sessionNumber, Response{Attached: a}})
+	w.step(ResponseReceived{w.sessionNumber, CoordinatorResponse{Attached: a}})
 }
 
 func (w *machineModel) grant(slots int) {
@@ -248,10 +250,10 @@ func (w *machineModel) grant(slots int) {
 		return
 	}
 	w.grantCount++
-	f := Fence{Term: w.machine.link.term, LeaseNumber: w.grantCount}
+	f := Fence{Term: w.machine.conn.leaderTerm, LeaseNumber: w.grantCount}
 	w.unspentCredit--
 	w.waiting[f], w.slotsByFence[f] = true, min(slots, w.slots)
-	w.deliverResponse(Response{Grants: []Lease{{Fence: f, Slots: slots}}})
+	w.deliverResponse(CoordinatorResponse{Grants: []Lease{{Fence: f, Slots: slots}}})
 }
 
 // TestMachine_MatchesModelForRandomEvents checks a machine against the model, for random sequences of events.
@@ -298,16 +300,16 @@ func TestMachine_SendsNothingAfterLeasesExpire(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newAttachedMachine(1)
 		f := Fence{Term: 1, LeaseNumber: 1}
-		m.Step(0, 1, ResponseReceived{1, Response{Grants: []Lease{{Fence: f}}}})
+		m.Step(0, 1, ResponseReceived{1, CoordinatorResponse{Grants: []Lease{{Fence: f}}}})
 		sent := rapid.IntRange(0, 3).Draw(t, "renewals")
 		for n := range sent {
 			at := Time(n+1) * Time(time.Second)
 			m.Step(at, 1, Ticked{})
-			m.Step(at, 1, ResponseReceived{1, Response{AckedHeartbeat: uint64(n + 1)}})
+			m.Step(at, 1, ResponseReceived{1, CoordinatorResponse{AckedHeartbeat: uint64(n + 1)}})
 		}
 		late := Time(sent)*Time(time.Second) + Time(testLease) + Time(rapid.IntRange(0, 1e9).Draw(t, "late"))
 		for _, e := range m.Step(late, 1, LeaseFinished{Fence: f, Result: true}) {
-			if s, ok := e.(SendMessage); ok {
+			if s, ok := e.(SendRequest); ok {
 				t.Fatalf("said %+v", s)
 			}
 		}

@@ -83,9 +83,9 @@ func parseEvent(t *testing.T, m *Machine, words []string) Event {
 		at := func(word string) Time { return Time(time.Duration(parseInt(t, word)) * time.Second) }
 		return BytesReceived{Number(parseInt(t, words[1])), at(words[2]), at(words[3])}
 	case "progressed":
-		return ProgressMade{}
+		return UrgentProgressMade{}
 	case "opened":
-		return LinkOpened{Number(parseInt(t, words[1]))}
+		return ConnectionOpened{Number(parseInt(t, words[1]))}
 	case "led":
 		return LeaderElected{uint64(parseInt(t, words[1]))}
 	case "drain":
@@ -100,7 +100,7 @@ func parseEvent(t *testing.T, m *Machine, words []string) Event {
 		return ResponseReceived{m.SessionNumber(), parseResponse(t, words[1:])}
 	}
 	if why := slices.Index(breakReasonWords, words[0]); why >= 0 {
-		return LinkBroken{Number(parseInt(t, words[1])), BreakReason(why)}
+		return ConnectionBroken{Number(parseInt(t, words[1])), BreakReason(why)}
 	}
 	t.Fatalf("%q is no event", words[0])
 	return nil
@@ -110,8 +110,8 @@ func parseEvent(t *testing.T, m *Machine, words []string) Event {
 var breakReasonWords = []string{BreakTransient: "broken", BreakRedirected: "elsewhere", BreakRefusedTemporarily: "refused", BreakRefusedPermanently: "refused-permanently"}
 
 // parseResponse parses a message from the coordinator, given as words of the form name=value.
-func parseResponse(t *testing.T, words []string) Response {
-	r, term := Response{}, uint64(1)
+func parseResponse(t *testing.T, words []string) CoordinatorResponse {
+	r, term := CoordinatorResponse{}, uint64(1)
 	fences := func(list string) []Fence { return parseList(list, func(s string) Fence { return parseFence(t, s) }) }
 	for _, w := range words {
 		name, value, _ := strings.Cut(w, "=")
@@ -119,11 +119,11 @@ func parseResponse(t *testing.T, words []string) Response {
 		case "term": // in a script, "term" must come before "attached"
 			term = uint64(parseInt(t, value))
 		case "attached":
-			r.Attached = &AttachResponse{Term: term, LeaseDuration: 10 * time.Second, HeartbeatInterval: time.Second, LeasesToKeep: fences(value)}
+			r.Attached = &AttachResponse{LeaderTerm: term, LeaseDuration: 10 * time.Second, HeartbeatInterval: time.Second, LeasesToKeep: fences(value)}
 		case "grant": // each grant has the form lease*slots; a slot sharer has 0 slots
 			r.Grants = parseList(value, func(s string) Lease {
 				fence, slots, _ := strings.Cut(s, "*")
-				return Lease{Fence: parseFence(t, fence), Slots: int(parseInt(t, slots)), IsSlotSharer: slots == "0"}
+				return Lease{Fence: parseFence(t, fence), Slots: int(parseInt(t, slots)), SharesSlot: slots == "0"}
 			})
 		case "ack", "refuse":
 			r.Acks = append(r.Acks, parseList(value, func(s string) OutcomeAck { return OutcomeAck{parseFence(t, s), name == "refuse"} })...)
@@ -154,10 +154,10 @@ func formatFence(f Fence) string {
 // formatOrder formats an order as it appears in scripts.
 func formatOrder(e Order) string {
 	switch e := e.(type) {
-	case OpenLink:
+	case OpenConnection:
 		return fmt.Sprintf("connect %d", e.Session)
-	case SendMessage:
-		return fmt.Sprintf("send %d: %s", e.Session, formatMessage(e.Message))
+	case SendRequest:
+		return fmt.Sprintf("send %d: %s", e.Session, formatMessage(e.Request))
 	case SendHeartbeat:
 		if !e.IncludeProgress {
 			return fmt.Sprintf("measure %d: %d", e.Session, e.Sequence)
@@ -174,7 +174,7 @@ func formatOrder(e Order) string {
 		return "discard " + formatOutcome(e.Outcome)
 	case ExitAfterDrain:
 		return strings.TrimSuffix("leave: "+string(e.Reason), ": ")
-	case ExitAfterRefusal:
+	case ExitAfterAttachRefused:
 		return "give up"
 	case ScheduleWake:
 		return fmt.Sprintf("wake at %.3g", float64(e.At)/float64(time.Second))
@@ -189,7 +189,7 @@ func formatOutcome(o Outcome) string {
 	return fmt.Sprintf("%s %v", formatFence(o.Lease.Fence), o.Result)
 }
 
-func formatMessage(m Message) string {
+func formatMessage(m WorkerRequest) string {
 	var parts []string
 	if a := m.Attach; a != nil {
 		has := []string{"attach"}
@@ -205,8 +205,8 @@ func formatMessage(m Message) string {
 		}
 		parts = append(parts, strings.Join(has, ", "))
 	}
-	if m.Credit > 0 {
-		parts = append(parts, fmt.Sprintf("credit %d, %v ahead", m.Credit, m.MaxPrefetchDuration))
+	if m.LeaseCredit > 0 {
+		parts = append(parts, fmt.Sprintf("credit %d, %v ahead", m.LeaseCredit, m.MaxPrefetchDuration))
 	}
 	for _, o := range m.Outcomes {
 		parts = append(parts, formatOutcome(o))

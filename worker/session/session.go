@@ -36,7 +36,7 @@ const (
 	maxUnackedOutcomeBytes = 64 << 20
 	// minReconnectBackoff and maxReconnectBackoff are the initial and the maximum reconnect backoff.
 	minReconnectBackoff, maxReconnectBackoff = 100 * time.Millisecond, time.Second
-	// attachTimeout is how long a link may take from OpenLink to the response to its attach.
+	// attachTimeout is how long a link may take from OpenConnection to the response to its attach.
 	attachTimeout = 5 * time.Second
 	// maxMissedHeartbeats is how many heartbeat intervals the coordinator may be silent before the worker drops the
 	// link.

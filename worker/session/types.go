@@ -42,9 +42,9 @@ type Lease struct {
 	Fence Fence
 	// Slots is the number of slots that the lease uses, from 1 to Config.Slots.
 	Slots int
-	// IsSlotSharer means that the lease shares another lease's process. It uses no slot and no credit, and starts at
+	// SharesSlot means that the lease shares another lease's process. It uses no slot and no credit, and starts at
 	// once. Slots is then 0.
-	IsSlotSharer bool
+	SharesSlot bool
 	// IsStream means that the lease belongs to a stream.
 	IsStream bool
 	// Payload describes the batch. Only the shell reads it.
@@ -77,12 +77,12 @@ type AttachRequest struct {
 	RemainingRunTime time.Duration
 }
 
-// Message is a message to the coordinator. Its fields are independent.
-type Message struct {
+// WorkerRequest is a message to the coordinator. Its fields are independent.
+type WorkerRequest struct {
 	// Attach is set in the first message of a session, and only there.
 	Attach *AttachRequest
-	// Credit is the number of additional leases that the coordinator may grant.
-	Credit int
+	// LeaseCredit is the number of additional leases that the coordinator may grant.
+	LeaseCredit int
 	// MaxPrefetchDuration limits prefetching: the coordinator may grant a lease in advance only if it expects the lease
 	// to take at most this long. With 0, no lease is prefetched. It is set together with Credit.
 	MaxPrefetchDuration time.Duration
@@ -92,14 +92,14 @@ type Message struct {
 	IsDraining bool
 }
 
-func (m *Message) isEmpty() bool {
-	return m.Attach == nil && m.Credit <= 0 && len(m.Outcomes) == 0 && !m.IsDraining
+func (m *WorkerRequest) isEmpty() bool {
+	return m.Attach == nil && m.LeaseCredit <= 0 && len(m.Outcomes) == 0 && !m.IsDraining
 }
 
 // AttachResponse is the coordinator's acceptance of an AttachRequest.
 type AttachResponse struct {
-	// Term is the leader's term.
-	Term uint64
+	// LeaderTerm is the leader's term.
+	LeaderTerm uint64
 	// LeaseDuration is how long the coordinator keeps the leases of a worker from which it receives nothing.
 	LeaseDuration time.Duration
 	// HeartbeatInterval is how often the worker should send a heartbeat, which renews all its leases.
@@ -122,8 +122,8 @@ type Revocation struct {
 	OnlyIfQueued bool
 }
 
-// Response is a message from the coordinator. Its fields are independent, and are handled in order.
-type Response struct {
+// CoordinatorResponse is a message from the coordinator. Its fields are independent, and are handled in order.
+type CoordinatorResponse struct {
 	Attached    *AttachResponse
 	Grants      []Lease
 	Acks        []OutcomeAck

@@ -34,10 +34,10 @@ type Config struct {
 	// ShuffleBlockBytes is the target size of a shuffle block: the part of one keyed output that one consumer reads.
 	ShuffleBlockBytes int64
 	// MaxMergeFanIn limits how many keyed outputs are merged into one. A round of merges is worthwhile only if it
-	// reduces the number of shuffle blocks by at least MinBlocksSavedByMerge.
-	MaxMergeFanIn, MinBlocksSavedByMerge int64
-	// MaxFiles bounds the fragments in a batch.
-	MaxFiles int
+	// reduces the number of shuffle blocks by at least MinShuffleBlocksSavedByMerge.
+	MaxMergeFanIn, MinShuffleBlocksSavedByMerge int64
+	// MaxFilesPerBatch bounds the fragments in a batch.
+	MaxFilesPerBatch int
 }
 
 // columnarSizeFactor is the factor by which the byte limits are raised for columnar files. Such files are read by
@@ -73,17 +73,17 @@ type SizeRequest struct {
 	// DownstreamCapacity caps a batch of calls, in positions. A batch of this size already produces as many results as
 	// the next stage can take. 0 means no limit.
 	DownstreamCapacity model.Position
-	// FreePositions counts the positions that belong to no batch yet. Slots is how many batches could run at a time.
-	FreePositions model.Position
-	Slots         int
+	// UnassignedPositions counts the positions that belong to no batch yet. Slots is how many batches could run at a time.
+	UnassignedPositions model.Position
+	Slots               int
 	// InputStillGrowing means that an earlier stage of a pipeline will add to the free positions.
 	InputStillGrowing bool
 	// PositionsPerSecond is the worker's speed, or 0 while it is unknown.
 	PositionsPerSecond float64
 	// Cost is the cost of the worker's recent batches.
 	Cost CostEstimate
-	// AllowsTrialSize means that the batch may have an unusual size, in order to measure the fixed cost.
-	AllowsTrialSize bool
+	// MayVarySizeToMeasureCost means that the batch may have an unusual size, in order to measure the fixed cost.
+	MayVarySizeToMeasureCost bool
 	// Timeout is how long a batch may take before it fails, or 0 for no limit.
 	Timeout time.Duration
 	// MaxPositions caps the batch size; 0 means no cap. It is set after a batch ran out of memory, and while small
@@ -103,20 +103,20 @@ type SizeRequest struct {
 // the end of the stage, so that all workers finish together. While the speed is unknown, each slot gets a fair share.
 // If the user has set a fixed batch size, that setting overrides all of this.
 func (l *Layout) NextBatchEnd(from, end model.Position, cfg *Config, req SizeRequest) model.Position {
-	if l.fixedBatchCounts != nil {
+	if l.fixedBatchesPerFragment != nil {
 		return min(l.FixedBatchEnd(from), end)
 	}
 
 	bounds := l.sizeBounds(cfg)
-	minSize := max(l.minSizeForRepeatedWork(req), l.minShuffleProducerSize(cfg, req), 1)
+	minSize := max(l.minSizeToAmortizeSetup(req), l.minShuffleProducerSize(cfg, req), 1)
 	endForSize := func(size float64) model.Position {
 		want := max(model.Position(min(size, bounds.maxSize)), minSize)
 		if req.MaxPositions > 0 {
 			want = min(want, req.MaxPositions)
 		}
-		return l.adaptiveBatchEnd(from, end, want, cfg.MaxFiles, l.mustKeepRowGroups(req))
+		return l.adaptiveBatchEnd(from, end, want, cfg.MaxFilesPerBatch, l.mustKeepRowGroups(req))
 	}
-	return req.regularOrTrialEnd(from, req.desiredSize(bounds, cfg), endForSize)
+	return req.batchEndWithSizeSampling(from, req.desiredSize(bounds, cfg), endForSize)
 }
 
 // mustKeepRowGroups reports whether the next batch must end between two row groups. Each batch that starts or ends
@@ -136,25 +136,25 @@ func (l *Layout) estimatedInputBytes() float64 {
 	return cmp.Or(float64(l.EstimateBytes(0, l.PositionCount())), assumedRecordBytes*float64(l.PositionCount()))
 }
 
-// minSizeForRepeatedWork returns the minimum batch size for a stage in which every batch repeats some work, such as
+// minSizeToAmortizeSetup returns the minimum batch size for a stage in which every batch repeats some work, such as
 // building a join's hash table. It divides the input into equal batches, whose number is a multiple of the number of
 // slots. It returns 0 for other stages.
-func (l *Layout) minSizeForRepeatedWork(req SizeRequest) model.Position {
-	repeatedBytes := float64(max(l.cutSettings.GetLeastBytes(), req.BroadcastBytes))
+func (l *Layout) minSizeToAmortizeSetup(req SizeRequest) model.Position {
+	repeatedBytes := float64(max(l.cutPolicy.GetLeastBytes(), req.BroadcastBytes))
 	if repeatedBytes <= 0 {
 		return 0
 	}
 
 	slots := float64(max(req.Slots, 1))
 	totalBatches := slots * max(math.Floor(l.estimatedInputBytes()/repeatedBytes/slots), 1)
-	batchesLeft := max(math.Round(totalBatches*float64(req.FreePositions)/float64(l.PositionCount())), 1)
-	return model.Position(math.Ceil(float64(req.FreePositions) / batchesLeft))
+	batchesLeft := max(math.Round(totalBatches*float64(req.UnassignedPositions)/float64(l.PositionCount())), 1)
+	return model.Position(math.Ceil(float64(req.UnassignedPositions) / batchesLeft))
 }
 
 // desiredSize returns the size that the worker's speed suggests for the next batch, in positions.
 func (req SizeRequest) desiredSize(bounds sizeBounds, cfg *Config) float64 {
 	if req.PositionsPerSecond == 0 {
-		return max(min(bounds.initialMax, math.Ceil(req.stageTailSize()/2)), bounds.initialMin)
+		return max(min(bounds.initialMax, math.Ceil(req.maxSizeForEvenFinish()/2)), bounds.initialMin)
 	}
 
 	// After a slowdown, the average speed stays too high for many batches, so cap it by that of the latest ones.
@@ -165,7 +165,7 @@ func (req SizeRequest) desiredSize(bounds sizeBounds, cfg *Config) float64 {
 
 	midStageSize := speed * max(cfg.TargetDuration, cfg.MinDuration).Seconds()
 	minTailSize := speed * cfg.MinDuration.Seconds()
-	return req.sizeAdjustedForCost(midStageSize, minTailSize)
+	return req.sizeAdjustedForFixedCost(midStageSize, minTailSize)
 }
 
 // MaxSizeForLimitQuery returns the maximum batch size for a job that needs only its first records, as with a LIMIT. The
@@ -195,8 +195,8 @@ func (l *Layout) adaptiveBatchEnd(from, end, want model.Position, maxFiles int, 
 	}
 
 	// Add whole fragments as long as each brings the batch closer to the wanted size.
-	if l.cutSettings.GetMaxFiles() > 0 {
-		maxFiles = min(maxFiles, int(l.cutSettings.GetMaxFiles()))
+	if l.cutPolicy.GetMaxFiles() > 0 {
+		maxFiles = min(maxFiles, int(l.cutPolicy.GetMaxFiles()))
 	}
 	for files := 1; files < maxFiles && f+1 < l.fragmentCount(); files++ {
 		f++
@@ -217,7 +217,7 @@ func (l *Layout) batchEndInFragment(f int, from, last, want model.Position, keep
 	case last-from <= want+want/2:
 		return last
 	case keepRowGroups:
-		return l.nearestListedCut(f, from, last, from+want)
+		return l.nearestListedCutPoint(f, from, last, from+want)
 	}
 	return l.nearestAllowedCut(f, from, last, from+want)
 }
@@ -225,7 +225,7 @@ func (l *Layout) batchEndInFragment(f int, from, last, want model.Position, keep
 // nearestAllowedCut returns the allowed cut in fragment f that is nearest to the position want. A fragment whose unit
 // is rows can be cut anywhere, so nearestAllowedCut returns want itself if no listed cut is close.
 func (l *Layout) nearestAllowedCut(f int, from, last, want model.Position) model.Position {
-	nearest := l.nearestListedCut(f, from, last, want)
+	nearest := l.nearestListedCutPoint(f, from, last, want)
 	isFar := max(nearest-want, want-nearest) > (want-from)/2
 	if len(l.fragmentCutPoints(f)) == 0 || isFar && l.positionUnit == workpb.Unit_UNIT_ROWS {
 		return want
@@ -233,9 +233,9 @@ func (l *Layout) nearestAllowedCut(f int, from, last, want model.Position) model
 	return nearest
 }
 
-// nearestListedCut returns the position in (from, last] that is nearest to want, and is last or a listed cut of
+// nearestListedCutPoint returns the position in (from, last] that is nearest to want, and is last or a listed cut of
 // fragment f.
-func (l *Layout) nearestListedCut(f int, from, last, want model.Position) model.Position {
+func (l *Layout) nearestListedCutPoint(f int, from, last, want model.Position) model.Position {
 	cuts := l.fragmentCutPoints(f)
 	start := l.fragmentStarts[f]
 	i, _ := slices.BinarySearch(cuts, int64(want-start))

@@ -29,7 +29,7 @@ func TestLayout_AdaptiveBatchBoundaries(t *testing.T) {
 		y := NewScanLayout(p, p.Stages[0])
 		var ends []model.Position
 		for at := model.Position(0); at < y.PositionCount(); ends = append(ends, at) {
-			at = y.NextBatchEnd(at, y.PositionCount(), &Config{InitialMaxBytes: 100, InitialMinBytes: 100, MaxBytes: 100, MaxFiles: 10}, SizeRequest{FreePositions: y.PositionCount() - at, Slots: 2})
+			at = y.NextBatchEnd(at, y.PositionCount(), &Config{InitialMaxBytes: 100, InitialMinBytes: 100, MaxBytes: 100, MaxFilesPerBatch: 10}, SizeRequest{UnassignedPositions: y.PositionCount() - at, Slots: 2})
 		}
 		if !slices.Equal(ends, c.ends) {
 			t.Errorf("%s: batches end at %v, want %v", c.name, ends, c.ends)
@@ -59,12 +59,12 @@ func TestLayout_SplitsRowGroupsOnlyWhenRequired(t *testing.T) {
 		{"a LIMIT, or a batch that ran out of memory", threeGroups, SizeRequest{Slots: 3, MaxPositions: 7}, 7},
 	} {
 		y := NewScanLayout(&workpb.Plan{Fragments: c.files}, &workpb.StagePlan{})
-		c.ask.FreePositions = y.PositionCount()
+		c.ask.UnassignedPositions = y.PositionCount()
 		c.ask.PositionsPerSecond = 10
 		if end := y.NextBatchEnd(0, y.PositionCount(), &Config{TargetDuration: time.Second, MaxBytes: 1000}, c.ask); end != c.end {
 			t.Errorf("%s: the batch ends at %d, want %d", c.name, end, c.end)
 		}
-		if start := y.NextAllowedStart(50); start != 100 {
+		if start := y.NextAllowedBatchStart(50); start != 100 {
 			t.Errorf("%s: after a failover, a batch starts at %d, want 100", c.name, start)
 		}
 	}

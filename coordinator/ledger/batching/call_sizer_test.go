@@ -8,7 +8,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestCallSizer_IsolatesSlowInvocations(t *testing.T) {
+func TestCallBatchSizer_GivesSlowInvocationItsOwnBatch(t *testing.T) {
 	const slow = 50 * time.Millisecond
 	for name, c := range map[string]struct {
 		sparesInvocations bool
@@ -23,10 +23,10 @@ func TestCallSizer_IsolatesSlowInvocations(t *testing.T) {
 		"many invocations":  {true, slow, 2 * maxIsolatedCalls, 8, false},
 		"output files":      {false, slow, 10_000, 8, false},
 	} {
-		p := &CallSizer{Settings: &workpb.CallTraits{MayStop: true}, IsolatesSlowInvocations: c.sparesInvocations}
+		p := &CallBatchSizer{Settings: &workpb.CallTraits{MayStop: true}, RunsSlowInvocationsAlone: c.sparesInvocations}
 		p.RecordBatch(BatchTiming{PositionCount: 1, RecordCount: 1, RunTime: c.invocation})
-		sizes := &Config{TargetDuration: time.Second, MaxBytes: 1 << 30, MaxRecords: 1 << 30, MaxFiles: 10}
-		end := p.NextBatchEnd(NewRecordLayout(&workpb.CutPolicy{}, c.invocations, int64(c.invocations)), 0, c.invocations, sizes, SizeRequest{FreePositions: c.invocations, Slots: c.slots})
+		sizes := &Config{TargetDuration: time.Second, MaxBytes: 1 << 30, MaxRecords: 1 << 30, MaxFilesPerBatch: 10}
+		end := p.NextBatchEnd(NewRecordLayout(&workpb.CutPolicy{}, c.invocations, int64(c.invocations)), 0, c.invocations, sizes, SizeRequest{UnassignedPositions: c.invocations, Slots: c.slots})
 		if (end == 1) != c.isAlone {
 			t.Errorf("%s: the batch has %d invocations", name, end)
 		}

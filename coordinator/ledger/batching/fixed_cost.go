@@ -15,8 +15,8 @@ import (
 // Three steps prevent that:
 //
 //  1. CostModel estimates the fixed cost by comparing a worker's smaller batches with its larger ones.
-//  2. SizeRequest.sizeAdjustedForCost makes a batch take several times as long as its fixed cost.
-//  3. SizeRequest.regularOrTrialEnd occasionally cuts a trial, which is a batch of another size, because equal batches can't show
+//  2. SizeRequest.sizeAdjustedForFixedCost makes a batch take several times as long as its fixed cost.
+//  3. SizeRequest.batchEndWithSizeSampling occasionally cuts a trial, which is a batch of another size, because equal batches can't show
 //     whether a fixed cost has appeared or disappeared.
 
 const (
@@ -49,8 +49,8 @@ type CostEstimate struct {
 	measuredBatches            int     // the number of batches that have ever been measured
 }
 
-// AmortizedSeconds returns how long a batch should take to amortize the fixed cost.
-func (c CostEstimate) AmortizedSeconds() float64 { return fixedCostMultiple * c.FixedSeconds }
+// SecondsToAmortizeFixedCost returns how long a batch should take to amortize the fixed cost.
+func (c CostEstimate) SecondsToAmortizeFixedCost() float64 { return fixedCostMultiple * c.FixedSeconds }
 
 // sizeForSeconds returns the number of positions that take the given time at the recent speed. That speed includes the
 // fixed cost, so a batch that grows to this size takes at most the given time, even if FixedSeconds is wrong.
@@ -61,9 +61,9 @@ func (c CostEstimate) sizeForSeconds(seconds float64) float64 {
 	return seconds * c.meanPositions / c.meanSeconds
 }
 
-// safeSizeWithinSeconds is like sizeForSeconds, for a time that must not be exceeded. Because the times of records may
+// maxSizeWithinTimeLimit is like sizeForSeconds, for a time that must not be exceeded. Because the times of records may
 // vary, batches grow only as far as the longest recent batch could have grown.
-func (c CostEstimate) safeSizeWithinSeconds(seconds float64) float64 {
+func (c CostEstimate) maxSizeWithinTimeLimit(seconds float64) float64 {
 	return min(c.sizeForSeconds(seconds), c.meanPositions*max(seconds/c.longestBatchSeconds, 1))
 }
 
@@ -87,7 +87,7 @@ type batchSample struct {
 func (m *CostModel) RecordBatch(t BatchTiming, cfg *Config) {
 	// Prefer records as the size, because a call seldom takes longer for a line that has more bytes.
 	size := cmp.Or(t.RecordCount, int64(t.PositionCount), 1)
-	seconds := max((t.RunTime - t.CallWaitTime).Seconds(), minMeasuredSeconds)
+	seconds := max((t.RunTime - t.RateLimitAndRetryTime).Seconds(), minMeasuredSeconds)
 	sample := batchSample{firstPosition: t.From, size: float64(size), seconds: seconds}
 
 	// If the batch contradicts an earlier one, the costs have changed since then.
@@ -177,34 +177,34 @@ func (m *sampleMean) standardError() float64 {
 	return relativeTimingError * m.seconds / math.Sqrt(m.count)
 }
 
-// stageTailSize returns the size to which batches shrink toward the end of a stage, so that all slots finish together.
-func (req SizeRequest) stageTailSize() float64 {
-	return math.Ceil(float64(req.FreePositions) / float64(2*max(req.Slots, 1)))
+// maxSizeForEvenFinish returns the size to which batches shrink toward the end of a stage, so that all slots finish together.
+func (req SizeRequest) maxSizeForEvenFinish() float64 {
+	return math.Ceil(float64(req.UnassignedPositions) / float64(2*max(req.Slots, 1)))
 }
 
-// sizeAdjustedForCost returns the size of the next batch in positions. The arguments are the sizes that the speed alone
+// sizeAdjustedForFixedCost returns the size of the next batch in positions. The arguments are the sizes that the speed alone
 // suggests for the middle of a stage, and for its last batches.
-func (req SizeRequest) sizeAdjustedForCost(midStageSize, minTailSize float64) float64 {
-	midStageSize = max(midStageSize, req.Cost.sizeForSeconds(req.Cost.AmortizedSeconds()))
+func (req SizeRequest) sizeAdjustedForFixedCost(midStageSize, minTailSize float64) float64 {
+	midStageSize = max(midStageSize, req.Cost.sizeForSeconds(req.Cost.SecondsToAmortizeFixedCost()))
 	minTailSize = max(minTailSize, req.Cost.sizeForSeconds(minFixedCostMultiple*req.Cost.FixedSeconds))
 	// Fill only half of the time that the fixed cost leaves, because later records may be slower.
 	if req.Timeout > 0 && req.Cost.measuredBatches > 0 {
-		midStageSize = min(midStageSize, req.Cost.safeSizeWithinSeconds((req.Cost.FixedSeconds+req.Timeout.Seconds())/2))
+		midStageSize = min(midStageSize, req.Cost.maxSizeWithinTimeLimit((req.Cost.FixedSeconds+req.Timeout.Seconds())/2))
 	}
-	return min(midStageSize, max(req.stageTailSize(), minTailSize))
+	return min(midStageSize, max(req.maxSizeForEvenFinish(), minTailSize))
 }
 
-// regularOrTrialEnd returns the end of a batch that starts at from. The function endFor turns a size into an end, and
+// batchEndWithSizeSampling returns the end of a batch that starts at from. The function endFor turns a size into an end, and
 // applies all other limits. Most batches get the given size, but one in costModelBatches is a trial. A trial is smaller
 // if possible, and larger if batches are down to a single call, row group or file.
-func (req SizeRequest) regularOrTrialEnd(from model.Position, size float64, endFor func(size float64) model.Position) model.Position {
+func (req SizeRequest) batchEndWithSizeSampling(from model.Position, size float64, endFor func(size float64) model.Position) model.Position {
 	end := endFor(size)
-	maxSize := req.stageTailSize()
+	maxSize := req.maxSizeForEvenFinish()
 	if req.InputStillGrowing {
 		maxSize = math.Inf(1)
 	}
 
-	isTrialDue := req.AllowsTrialSize && req.Cost.measuredBatches%costModelBatches == 1
+	isTrialDue := req.MayVarySizeToMeasureCost && req.Cost.measuredBatches%costModelBatches == 1
 	if !isTrialDue || size >= maxSize {
 		return end
 	}
@@ -219,7 +219,7 @@ func (req SizeRequest) regularOrTrialEnd(from model.Position, size float64, endF
 
 	// The batch can't shrink, so try a larger one, which must still finish before the timeout.
 	if req.Timeout > 0 {
-		maxSize = min(maxSize, req.Cost.safeSizeWithinSeconds((1-relativeTimingError)*req.Timeout.Seconds()))
+		maxSize = min(maxSize, req.Cost.maxSizeWithinTimeLimit((1-relativeTimingError)*req.Timeout.Seconds()))
 	}
 	return endFor(min(batchGrowthFactor*float64(end-from), maxSize))
 }

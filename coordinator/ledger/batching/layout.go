@@ -22,22 +22,22 @@ import (
 // batches, it also holds the batch boundaries. A Layout depends only on the plan. It takes at most
 // LayoutBytesPerFragment bytes for each fragment, plus 8 bytes for each cut.
 type Layout struct {
-	cutSettings        *workpb.CutPolicy
-	firstFragmentIndex int              // the index of the first fragment in the plan
-	fragmentStarts     []model.Position // where each fragment starts, plus the end of the last fragment
-	isUnsplittable     []bool           // isUnsplittable[i] is true if fragment i can't be split
-	cutPoints          []int64          // the allowed cuts of all fragments, as offsets within each fragment
-	firstCutIndex      []int32          // where each fragment's cuts start in cutPoints, plus a final len(cutPoints)
-	totalBytes         int64            // the total size of the fragments; 0 if they have no size
-	estimatedRowGroups int              // how many row groups there would be if all had the size of the largest
-	positionUnit       workpb.Unit
-	hasKeyedOutput     bool // the outputs go into an exchange
+	cutPolicy               *workpb.CutPolicy
+	firstFragmentIndex      int              // the index of the first fragment in the plan
+	fragmentStarts          []model.Position // where each fragment starts, plus the end of the last fragment
+	isUnsplittable          []bool           // isUnsplittable[i] is true if fragment i can't be split
+	cutPoints               []int64          // the allowed cuts of all fragments, as offsets within each fragment
+	cutPointStartByFragment []int32          // where each fragment's cuts start in cutPoints, plus a final len(cutPoints)
+	totalBytes              int64            // the total size of the fragments; 0 if they have no size
+	estimatedRowGroups      int              // how many row groups there would be if all had the size of the largest
+	positionUnit            workpb.Unit
+	writesShuffleOutput     bool // the outputs go into an exchange
 
-	// fixedBatchCounts holds the number of batches for each fragment, if the user has fixed the size or number of
+	// fixedBatchesPerFragment holds the number of batches for each fragment, if the user has fixed the size or number of
 	// batches. 0 means that the fragment joins the previous batch. The slice is nil if batches are sized by measured
 	// speed.
-	fixedBatchCounts  []int32
-	positionsPerBatch int64 // positions per batch, if the user has fixed the records per batch
+	fixedBatchesPerFragment []int32
+	positionsPerBatch       int64 // positions per batch, if the user has fixed the records per batch
 }
 
 // LayoutBytesPerFragment is the memory that a Layout takes for a fragment without cuts.
@@ -48,21 +48,21 @@ func NewScanLayout(p *workpb.Plan, s *workpb.StagePlan) *Layout {
 	first, end := model.ScannedFragmentRange(s, model.FragmentCount(p))
 	n := end - first
 	l := &Layout{
-		cutSettings:        s.Cut,
-		firstFragmentIndex: first,
-		fragmentStarts:     make([]model.Position, n+1),
-		isUnsplittable:     make([]bool, n),
-		firstCutIndex:      make([]int32, n+1),
-		positionUnit:       workpb.Unit_UNIT_BYTES,
-		hasKeyedOutput:     model.HasKeyedOutput(s),
+		cutPolicy:               s.Cut,
+		firstFragmentIndex:      first,
+		fragmentStarts:          make([]model.Position, n+1),
+		isUnsplittable:          make([]bool, n),
+		cutPointStartByFragment: make([]int32, n+1),
+		positionUnit:            workpb.Unit_UNIT_BYTES,
+		writesShuffleOutput:     model.HasKeySortedOutput(s),
 	}
 
 	largestGroup := int64(1)
 	for i, f := range model.ScannedFragments(p, s) {
 		l.fragmentStarts[i+1] = l.fragmentStarts[i] + model.Position(f.Extent)
-		l.isUnsplittable[i] = l.cutSettings.GetWholeFiles() || f.Whole
+		l.isUnsplittable[i] = l.cutPolicy.GetWholeFiles() || f.Whole
 		l.cutPoints = append(l.cutPoints, f.Cuts...)
-		l.firstCutIndex[i+1] = int32(len(l.cutPoints))
+		l.cutPointStartByFragment[i+1] = int32(len(l.cutPoints))
 		l.totalBytes += f.SizeBytes
 		largestGroup = max(largestGroup, largestRowGroupSize(f))
 		if i == 0 && f.Unit != workpb.Unit_UNIT_UNSPECIFIED {
@@ -103,12 +103,12 @@ func scannedTableUnit(s *workpb.StagePlan) workpb.Unit {
 
 func (l *Layout) fragmentCount() int { return len(l.isUnsplittable) }
 
-func (l *Layout) fragmentExtent(f int) int64 {
+func (l *Layout) fragmentPositionCount(f int) int64 {
 	return int64(l.fragmentStarts[f+1] - l.fragmentStarts[f])
 }
 
 func (l *Layout) fragmentCutPoints(f int) []int64 {
-	return l.cutPoints[l.firstCutIndex[f]:l.firstCutIndex[f+1]]
+	return l.cutPoints[l.cutPointStartByFragment[f]:l.cutPointStartByFragment[f+1]]
 }
 
 // PositionCount returns how many positions there are.
@@ -154,13 +154,13 @@ func (l *Layout) FirstAndLastSplit(from, to model.Position) []*workpb.Split {
 	return l.Splits(from, to)
 }
 
-// NextAllowedStart returns the first position at or after p where a batch may start. Without a fixed batch size, that
+// NextAllowedBatchStart returns the first position at or after p where a batch may start. Without a fixed batch size, that
 // is never inside a row group.
-func (l *Layout) NextAllowedStart(p model.Position) model.Position {
+func (l *Layout) NextAllowedBatchStart(p model.Position) model.Position {
 	if p <= 0 || p >= l.PositionCount() {
 		return p
 	}
-	if l.fixedBatchCounts != nil {
+	if l.fixedBatchesPerFragment != nil {
 		return l.FixedBatchEnd(p - 1)
 	}
 

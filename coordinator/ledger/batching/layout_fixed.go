@@ -15,24 +15,24 @@ import (
 // planFixedBatches stores just the number of batches that begin in each fragment (such as a file), and FixedBatchEnd
 // computes a boundary on request. For example, {3, 1, 0} cuts one file into three batches, and joins the next two.
 
-// planFixedBatches fills in fixedBatchCounts if the user has fixed the size or number of batches.
+// planFixedBatches fills in fixedBatchesPerFragment if the user has fixed the size or number of batches.
 func (l *Layout) planFixedBatches(fragments iter.Seq2[int, *workpb.Fragment]) {
-	rule := l.cutSettings.GetRule()
+	rule := l.cutPolicy.GetRule()
 	if rule == workpb.CutRule_CUT_RULE_UNSPECIFIED || rule == workpb.CutRule_CUT_RULE_LATE {
 		return
 	}
 
-	l.fixedBatchCounts = make([]int32, l.fragmentCount())
+	l.fixedBatchesPerFragment = make([]int32, l.fragmentCount())
 	switch {
 	case l.fragmentCount() == 0:
 	case rule == workpb.CutRule_CUT_RULE_ONE:
-		l.fixedBatchCounts[0] = 1
+		l.fixedBatchesPerFragment[0] = 1
 	case rule == workpb.CutRule_CUT_RULE_RECORDS:
 		l.planBatchesByRecords()
 	case rule == workpb.CutRule_CUT_RULE_BYTES:
 		l.planBatchesByBytes(fragments)
 	// In the remaining cases, the size is the requested number of batches.
-	case l.cutSettings.GetSize() < int64(l.fragmentCount()):
+	case l.cutPolicy.GetSize() < int64(l.fragmentCount()):
 		l.groupFragmentsIntoBatches()
 	default:
 		l.divideFragmentsIntoBatches()
@@ -44,19 +44,19 @@ func (l *Layout) planFixedBatches(fragments iter.Seq2[int, *workpb.Fragment]) {
 // of the batch size.
 func (l *Layout) planBatchesByRecords() {
 	if l.positionUnit != workpb.Unit_UNIT_BYTES {
-		l.positionsPerBatch = max(l.cutSettings.GetSize(), 1)
+		l.positionsPerBatch = max(l.cutPolicy.GetSize(), 1)
 	}
 
-	for f := range l.fixedBatchCounts {
+	for f := range l.fixedBatchesPerFragment {
 		cuts := l.fragmentCutPoints(f)
-		extent := l.fragmentExtent(f)
+		extent := l.fragmentPositionCount(f)
 		switch {
 		case l.isUnsplittable[f]:
-			l.fixedBatchCounts[f] = 1
+			l.fixedBatchesPerFragment[f] = 1
 		case len(cuts) > 0 || l.positionsPerBatch == 0:
-			l.fixedBatchCounts[f] = int32(len(cuts) + 1)
+			l.fixedBatchesPerFragment[f] = int32(len(cuts) + 1)
 		default:
-			l.fixedBatchCounts[f] = int32(min((extent-1)/l.positionsPerBatch+1, math.MaxInt32))
+			l.fixedBatchesPerFragment[f] = int32(min((extent-1)/l.positionsPerBatch+1, math.MaxInt32))
 		}
 	}
 }
@@ -64,20 +64,20 @@ func (l *Layout) planBatchesByRecords() {
 // planBatchesByBytes plans batches with a fixed number of bytes. It cuts a large fragment into equal batches,
 // and packs several small fragments into one batch.
 func (l *Layout) planBatchesByBytes(fragments iter.Seq2[int, *workpb.Fragment]) {
-	batchBytes := max(l.cutSettings.GetSize(), 1)
+	batchBytes := max(l.cutPolicy.GetSize(), 1)
 	var packedBytes, packedFiles int64 // the contents of the latest batch
 	for f, fragment := range fragments {
 		bytes := cmp.Or(fragment.SizeBytes, fragment.Extent)
 		switch {
 		case bytes > batchBytes:
-			l.fixedBatchCounts[f] = int32(min((bytes-1)/batchBytes+1, l.maxBatchesInFragment(f)))
+			l.fixedBatchesPerFragment[f] = int32(min((bytes-1)/batchBytes+1, l.maxBatchesInFragment(f)))
 			packedBytes = batchBytes // so that the next fragment begins a new batch
 			packedFiles = 0
 		case f > 0 && packedBytes+bytes <= batchBytes && packedFiles < l.maxFilesPerBatch():
 			packedBytes += bytes
 			packedFiles++
 		default:
-			l.fixedBatchCounts[f] = 1
+			l.fixedBatchesPerFragment[f] = 1
 			packedBytes = bytes
 			packedFiles = 1
 		}
@@ -85,26 +85,26 @@ func (l *Layout) planBatchesByBytes(fragments iter.Seq2[int, *workpb.Fragment]) 
 }
 
 func (l *Layout) maxFilesPerBatch() int64 {
-	if l.cutSettings.GetMaxFiles() == 0 {
+	if l.cutPolicy.GetMaxFiles() == 0 {
 		return 1 << 62 // no limit
 	}
-	return int64(l.cutSettings.GetMaxFiles())
+	return int64(l.cutPolicy.GetMaxFiles())
 }
 
-// groupFragmentsIntoBatches groups neighbouring fragments into batches of about equal size. MaxFiles may force more
+// groupFragmentsIntoBatches groups neighbouring fragments into batches of about equal size. MaxFilesPerBatch may force more
 // batches than requested.
 func (l *Layout) groupFragmentsIntoBatches() {
-	requested := max(l.cutSettings.GetSize(), 1)
+	requested := max(l.cutPolicy.GetSize(), 1)
 	var batches, files int64 // the number of batches so far, and of files in the latest batch
-	for f := range l.fixedBatchCounts {
+	for f := range l.fixedBatchesPerFragment {
 		middle := l.fragmentStarts[f] + (l.fragmentStarts[f+1]-l.fragmentStarts[f])/2
 		isPastBoundary := mulDiv(min(batches, requested), int64(l.PositionCount()), requested) <= int64(middle)
 		// If few fragments remain, each needs a batch of its own to reach the requested number.
-		fewFragmentsLeft := int64(len(l.fixedBatchCounts)-f) <= requested-batches
+		fewFragmentsLeft := int64(len(l.fixedBatchesPerFragment)-f) <= requested-batches
 		wantsNewBatch := batches < requested && (isPastBoundary || fewFragmentsLeft)
 
 		if f == 0 || files == l.maxFilesPerBatch() || wantsNewBatch {
-			l.fixedBatchCounts[f] = 1
+			l.fixedBatchesPerFragment[f] = 1
 			batches++
 			files = 0
 		}
@@ -117,38 +117,38 @@ func (l *Layout) groupFragmentsIntoBatches() {
 func (l *Layout) divideFragmentsIntoBatches() {
 	// Start with the fragments that allow the fewest cuts relative to their size. If such a fragment can't take
 	// its share of the batches, the later fragments make up for it.
-	order := make([]int, len(l.fixedBatchCounts))
+	order := make([]int, len(l.fixedBatchesPerFragment))
 	for f := range order {
 		order[f] = f
 	}
-	density := func(f int) float64 { return float64(l.maxBatchesInFragment(f)) / float64(l.fragmentExtent(f)) }
+	density := func(f int) float64 { return float64(l.maxBatchesInFragment(f)) / float64(l.fragmentPositionCount(f)) }
 	slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(density(a), density(b)) })
 
 	const maxExtent = 1 << 61 // can be doubled without overflow
-	batchesLeft := l.cutSettings.GetSize()
+	batchesLeft := l.cutPolicy.GetSize()
 	positionsLeft := int64(l.PositionCount())
 	for i, f := range order {
 		// Doubling and then halving rounds the share to the nearest integer.
-		share := (mulDiv(batchesLeft, 2*min(l.fragmentExtent(f), maxExtent), positionsLeft) + 1) / 2
+		share := (mulDiv(batchesLeft, 2*min(l.fragmentPositionCount(f), maxExtent), positionsLeft) + 1) / 2
 		laterFragments := int64(len(order) - i - 1)
 		share = max(1, min(share, l.maxBatchesInFragment(f), batchesLeft-laterFragments))
 
-		l.fixedBatchCounts[f] = int32(share)
+		l.fixedBatchesPerFragment[f] = int32(share)
 		batchesLeft -= share
-		positionsLeft -= l.fragmentExtent(f)
+		positionsLeft -= l.fragmentPositionCount(f)
 	}
 }
 
 // FixedBatchEnd returns the end of the batch that contains p. The layout must have fixed batch boundaries.
 func (l *Layout) FixedBatchEnd(p model.Position) model.Position {
 	f := l.fragmentAt(p)
-	if l.fixedBatchCounts[f] > 1 {
+	if l.fixedBatchesPerFragment[f] > 1 {
 		return l.fragmentStarts[f] + model.Position(l.fixedBatchEndOffset(f, int64(p-l.fragmentStarts[f])))
 	}
 
 	// The batch consists of whole fragments, and ends where the next batch begins.
 	next := f + 1
-	for next < l.fragmentCount() && l.fixedBatchCounts[next] == 0 {
+	for next < l.fragmentCount() && l.fixedBatchesPerFragment[next] == 0 {
 		next++
 	}
 	return l.fragmentStarts[next]
@@ -158,8 +158,8 @@ func (l *Layout) FixedBatchEnd(p model.Position) model.Position {
 // in the same fragment.
 func (l *Layout) fixedBatchEndOffset(f int, offset int64) int64 {
 	cuts := l.fragmentCutPoints(f)
-	extent := l.fragmentExtent(f)
-	batches := int64(l.fixedBatchCounts[f])
+	extent := l.fragmentPositionCount(f)
+	batches := int64(l.fixedBatchesPerFragment[f])
 
 	// Without listed cuts, the batches have equal sizes.
 	if len(cuts) == 0 {
@@ -193,5 +193,5 @@ func (l *Layout) maxBatchesInFragment(f int) int64 {
 	case len(cuts) > 0:
 		return int64(len(cuts)) + 1
 	}
-	return min(l.fragmentExtent(f), math.MaxInt32)
+	return min(l.fragmentPositionCount(f), math.MaxInt32)
 }

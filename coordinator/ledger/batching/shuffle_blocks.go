@@ -12,8 +12,8 @@ import (
 // them large in two ways:
 //
 //  1. The number of blocks is the number of producers times the number of consumers, so each of these two numbers
-//     grows only with the square root of the data size (balancedShuffleWidth).
-//  2. If the blocks are still too small, neighbouring outputs are merged before they are read (PlanMerges).
+//     grows only with the square root of the data size (balancedShuffleParallelism).
+//  2. If the blocks are still too small, neighbouring outputs are merged before they are read (PlanOutputMerges).
 
 const (
 	// shuffleBlockSizeTolerance is the factor by which a block's size may differ from Config.ShuffleBlockBytes. If
@@ -21,7 +21,7 @@ const (
 	// exchange, blocks grow by up to this factor, so that their number stays below softMaxShuffleBlocks.
 	shuffleBlockSizeTolerance = 4
 	softMaxShuffleBlocks      = 1_900_000
-	// guessedConsumersMargin is the factor by which Config.MinBlocksSavedByMerge is raised if the number of consumers
+	// guessedConsumersMargin is the factor by which Config.MinShuffleBlocksSavedByMerge is raised if the number of consumers
 	// is only a guess. On a small fleet, there are fewer consumers than guessed, so a merge saves less than expected.
 	guessedConsumersMargin = 128
 	// minProducerBatches is the number of producer batches that even a small input may have. It lets the slots of a
@@ -29,20 +29,20 @@ const (
 	minProducerBatches = 8
 )
 
-// balancedShuffleWidth returns a number n such that n producers and n consumers divide the given bytes into blocks of
+// balancedShuffleParallelism returns a number n such that n producers and n consumers divide the given bytes into blocks of
 // ShuffleBlockBytes.
-func (cfg *Config) balancedShuffleWidth(bytes float64) int64 {
+func (cfg *Config) balancedShuffleParallelism(bytes float64) int64 {
 	return int64(max(math.Ceil(math.Sqrt(bytes/float64(cfg.ShuffleBlockBytes))), 1))
 }
 
 // minShuffleProducerSize returns the minimum batch size of a stage with keyed outputs, and 0 for other stages. It
 // assumes that the outputs are as large as the input.
 func (l *Layout) minShuffleProducerSize(cfg *Config, req SizeRequest) model.Position {
-	if !l.hasKeyedOutput || req.IsComputeHeavy && req.PositionsPerSecond == 0 {
+	if !l.writesShuffleOutput || req.IsComputeHeavy && req.PositionsPerSecond == 0 {
 		return 0
 	}
 
-	producers := max(cfg.balancedShuffleWidth(l.estimatedInputBytes()), minProducerBatches)
+	producers := max(cfg.balancedShuffleParallelism(l.estimatedInputBytes()), minProducerBatches)
 	minSize := min(float64(l.PositionCount())/float64(producers), l.sizeBounds(cfg).maxSize)
 	if req.PositionsPerSecond > 0 {
 		minSize = min(minSize, req.PositionsPerSecond*cfg.TargetDuration.Seconds())
@@ -50,16 +50,16 @@ func (l *Layout) minShuffleProducerSize(cfg *Config, req SizeRequest) model.Posi
 	return model.Position(math.Ceil(minSize))
 }
 
-// PlanMerges decides which keyed outputs of a stage should be merged before the exchange is read. The outputs in each
+// PlanOutputMerges decides which keyed outputs of a stage should be merged before the exchange is read. The outputs in each
 // returned range become one output. No range overlaps the excluded positions.
 //
 // The answer must not depend on the fleet, so that every leader gets the same answer. Consumers compute their bounds
 // from the outputs, so a new leader must not merge outputs after an earlier leader has started their consumers.
-func (x ExchangeInput) PlanMerges(outputs []Span[*workpb.Output], excluded *PositionSet, cfg *Config) [][2]model.Position {
-	consumers := x.Cut.GetSize()
-	minBlocksSaved := cfg.MinBlocksSavedByMerge
-	if x.Cut.GetRule() != workpb.CutRule_CUT_RULE_BATCHES {
-		consumers = x.batchCount(cfg, 0, cfg.balancedShuffleWidth(float64(x.PartitionedBytes)))
+func (x ExchangeInput) PlanOutputMerges(outputs []Span[*workpb.Output], excluded *PositionSet, cfg *Config) [][2]model.Position {
+	consumers := x.CutPolicy.GetSize()
+	minBlocksSaved := cfg.MinShuffleBlocksSavedByMerge
+	if x.CutPolicy.GetRule() != workpb.CutRule_CUT_RULE_BATCHES {
+		consumers = x.batchCount(cfg, 0, cfg.balancedShuffleParallelism(float64(x.PartitionedBytes)))
 		minBlocksSaved *= guessedConsumersMargin
 	}
 	consumers = min(consumers, int64(x.PartitionCount))
@@ -67,7 +67,7 @@ func (x ExchangeInput) PlanMerges(outputs []Span[*workpb.Output], excluded *Posi
 	var producers, bytes int64
 	for _, o := range outputs {
 		producers += o.Value.GetBatchCount()
-		bytes += CappedOutputBytes(o.Value)
+		bytes += OverflowSafeOutputBytes(o.Value)
 	}
 	blockCount := producers * consumers
 	blocksAreTiny := bytes < blockCount*cfg.ShuffleBlockBytes/shuffleBlockSizeTolerance
@@ -92,7 +92,7 @@ func groupOutputsForMerge(
 ) (groups [][2]model.Position, outputsSaved int64) {
 	canJoinGroup := func(first, next int) bool {
 		o := outputs[next].Value
-		isSmall := CappedOutputBytes(o)/max(o.GetBatchCount(), 1) <= targetBytes/2
+		isSmall := OverflowSafeOutputBytes(o)/max(o.GetBatchCount(), 1) <= targetBytes/2
 		return isSmall && !excluded.Overlaps(outputs[first].From, outputs[next].To)
 	}
 
@@ -101,7 +101,7 @@ func groupOutputsForMerge(
 		next := first
 		for next < len(outputs) && canJoinGroup(first, next) {
 			count += outputs[next].Value.GetBatchCount()
-			bytes += CappedOutputBytes(outputs[next].Value)
+			bytes += OverflowSafeOutputBytes(outputs[next].Value)
 			next++
 			if count >= fanIn || bytes >= targetBytes {
 				break
@@ -117,6 +117,6 @@ func groupOutputsForMerge(
 	return groups, outputsSaved
 }
 
-// CappedOutputBytes returns the size of an output. It caps the size that the worker has reported, so that sums can't
+// OverflowSafeOutputBytes returns the size of an output. It caps the size that the worker has reported, so that sums can't
 // overflow.
-func CappedOutputBytes(o *workpb.Output) int64 { return min(o.GetBytes(), 1<<40) }
+func OverflowSafeOutputBytes(o *workpb.Output) int64 { return min(o.GetBytes(), 1<<40) }

@@ -11,8 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// TestPositionSet_MatchesBooleanModel checks PositionSet against a simple model, a slice of booleans.
-func TestPositionSet_MatchesBooleanModel(t *testing.T) {
+// TestPositionSet_AgreesWithSliceOfBools checks PositionSet against a simple model, a slice of booleans.
+func TestPositionSet_AgreesWithSliceOfBools(t *testing.T) {
 	const width = 40
 	for seed := range uint64(300) {
 		rng := rand.New(rand.NewPCG(seed, 1))
@@ -86,10 +86,10 @@ func TestLayout_BatchesCoverSourceAtAllowedCuts(t *testing.T) {
 		}
 		rule := &workpb.CutPolicy{Rule: workpb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}
 		y := NewScanLayout(&workpb.Plan{Fragments: fragments}, &workpb.StagePlan{Cut: rule})
-		sizes := &Config{TargetDuration: 1e9, MinDuration: 1e6, InitialMaxBytes: 20, InitialMinBytes: 5, MaxBytes: 50, MaxFiles: 3}
+		sizes := &Config{TargetDuration: 1e9, MinDuration: 1e6, InitialMaxBytes: 20, InitialMinBytes: 5, MaxBytes: 50, MaxFilesPerBatch: 3}
 		at, batches := model.Position(0), 0
 		for at < y.PositionCount() {
-			end := y.NextBatchEnd(at, y.PositionCount(), sizes, SizeRequest{FreePositions: y.PositionCount() - at, Slots: 2})
+			end := y.NextBatchEnd(at, y.PositionCount(), sizes, SizeRequest{UnassignedPositions: y.PositionCount() - at, Slots: 2})
 			if end <= at || end > y.PositionCount() {
 				t.Fatalf("seed %d: the batch [%d,%d) is empty or exceeds the total of %d", seed, at, end, y.PositionCount())
 			}
@@ -100,7 +100,7 @@ func TestLayout_BatchesCoverSourceAtAllowedCuts(t *testing.T) {
 			}
 			at, batches = end, batches+1
 		}
-		if from := y.NextAllowedStart(model.Position(rng.Int64N(int64(y.PositionCount())))); from < y.PositionCount() {
+		if from := y.NextAllowedBatchStart(model.Position(rng.Int64N(int64(y.PositionCount())))); from < y.PositionCount() {
 			checkSplits(t, seed, fragments, y.Splits(from, y.NextBatchEnd(from, y.PositionCount(), sizes, SizeRequest{Slots: 1})))
 		}
 		if one := rule.Rule == workpb.CutRule_CUT_RULE_ONE; one && batches != 1 {

@@ -33,7 +33,7 @@ func stageDisplayName(p *workpb.Plan, n int) string {
 	}
 
 	hasSameName := func(other *workpb.StagePlan) bool { return other != s && other.Name == s.Name }
-	if role := stageRoleLabel(s); role != "" && slices.ContainsFunc(p.Stages, hasSameName) {
+	if role := stageNameSuffix(s); role != "" && slices.ContainsFunc(p.Stages, hasSameName) {
 		name += " (" + role + ")"
 	}
 	return truncateName(name)
@@ -55,9 +55,9 @@ func mainStepName(s *workpb.StagePlan) string {
 	return cmp.Or(query, last, "copy")
 }
 
-// stageRoleLabel returns a short label, such as "sort" or "merge", that describes how a stage gets its records. It
+// stageNameSuffix returns a short label, such as "sort" or "merge", that describes how a stage gets its records. It
 // returns "" for an ordinary stage.
-func stageRoleLabel(s *workpb.StagePlan) string {
+func stageNameSuffix(s *workpb.StagePlan) string {
 	if s.Commits || s.Replans {
 		return ""
 	}
@@ -72,7 +72,7 @@ func stageRoleLabel(s *workpb.StagePlan) string {
 		return "sort"
 	case readsBy(workpb.ReadMode_READ_MODE_HASH):
 		return "by key"
-	case !model.HasRecordPositions(s) && !model.IsPartitioned(s):
+	case !model.PositionsIdentifyRecords(s) && !model.ReadsShufflePartitions(s):
 		return "merge"
 	}
 	return ""

@@ -25,16 +25,18 @@ type errorCounts []*errorCount
 
 // errorCount counts the errors whose messages have the same errorGroupKey.
 type errorCount struct {
-	groupKey      string
-	message       string // the latest message of the group
-	failures      int64  // failed attempts and calls
-	badRecords    int64
-	inheritedRank int64      // the evictionRank of the entry that this one has replaced
-	lastSeenAt    model.Time // when the error last occurred; 0 if unknown
+	groupKey                string
+	message                 string // the latest message of the group
+	failures                int64  // failed attempts and calls
+	badRecords              int64
+	evictedEntryOccurrences int64      // the occurrencesUpperBound of the entry that this one has replaced
+	lastSeenAt              model.Time // when the error last occurred; 0 if unknown
 }
 
-func (e *errorCount) occurrences() int64  { return e.failures + e.badRecords }
-func (e *errorCount) evictionRank() int64 { return e.occurrences() + e.inheritedRank }
+func (e *errorCount) occurrences() int64 { return e.failures + e.badRecords }
+func (e *errorCount) occurrencesUpperBound() int64 {
+	return e.occurrences() + e.evictedEntryOccurrences
+}
 
 // trackError records that an error has just occurred, and returns its entry. The caller raises the entry's count.
 func (list *errorCounts) trackError(message string, now model.Time) *errorCount {
@@ -49,8 +51,8 @@ func (list *errorCounts) trackError(message string, now model.Time) *errorCount 
 		e = &errorCount{}
 		*list = append(*list, e)
 	default:
-		e = slices.MinFunc(*list, func(a, b *errorCount) int { return cmp.Compare(a.evictionRank(), b.evictionRank()) })
-		*e = errorCount{inheritedRank: e.evictionRank()}
+		e = slices.MinFunc(*list, func(a, b *errorCount) int { return cmp.Compare(a.occurrencesUpperBound(), b.occurrencesUpperBound()) })
+		*e = errorCount{evictedEntryOccurrences: e.occurrencesUpperBound()}
 	}
 
 	e.groupKey = groupKey
@@ -117,8 +119,8 @@ func (list *errorCounts) addBadRecords(records int64, reasons []string, now mode
 // countBadRecords returns the number of a job's bad records, and how many of them have made a stage fail.
 func countBadRecords(j *state.Job) (all, stageFailing int64) {
 	for _, stage := range j.Stages {
-		all += stage.AllRoundTotals().Counters.GetRecordsSkipped()
-		stageFailing += stage.AllRoundTotals().DeadLetterCounters.GetRecordsSkipped()
+		all += stage.CumulativeTotals().Counters.GetRecordsSkipped()
+		stageFailing += stage.CumulativeTotals().DeadLetterCounters.GetRecordsSkipped()
 	}
 	return all, stageFailing
 }
@@ -134,7 +136,7 @@ func (list *errorCounts) loadFromState(j *state.Job) {
 	}
 
 	all, stageFailing := countBadRecords(j)
-	add(all-stageFailing, j.SkippedRecordReports)
+	add(all-stageFailing, j.UnreadableRecordReports)
 	add(stageFailing, j.FailedRecordReports)
 }
 

@@ -26,33 +26,33 @@ type History struct {
 	errors        errorCounts
 	finishedItems finishedItems
 
-	// startedMidJob means that the job began before this history was created. See pb.ItemTable.
-	startedMidJob bool
+	// lacksEarlierHistory means that the job began before this history was created. See pb.ItemTable.
+	lacksEarlierHistory bool
 }
 
 // Attempt describes a lease that has started to run in a worker's slot. The zero value is an attempt that has not
 // begun.
 type Attempt struct {
-	timelineRow    *timelineRow
-	stage, slots   int
-	startedAt      model.Time
-	countedRecords int64 // how many records the timeline has counted for this attempt
-	countedAt      model.Time
-	untimedRecords int64 // how many records were read at unknown times; see SetUntimedRecords
+	timelineRow              *timelineRow
+	stage, slots             int
+	startedAt                model.Time
+	recordsOnTimeline        int64 // how many records the timeline has counted for this attempt
+	recordsCountedAt         model.Time
+	recordsReadAtUnknownTime int64 // how many records were read at unknown times; see SetRecordsReadAtUnknownTime
 
-	hasReported bool // whether RecordCurrentItem has set inputName and currentCall
-	inputName   string
-	currentCall *pb.Item
+	hasReportedProgress bool // whether RecordCurrentItem has set inputName and currentCall
+	inputName           string
+	currentCall         *pb.Item
 }
 
 // HasBegun reports whether the attempt was returned by BeginAttempt, and so is not the zero value.
 func (a *Attempt) HasBegun() bool { return a.timelineRow != nil }
 
-// SetUntimedRecords records how many records an attempt has already read, when it is not known when it read them. These
+// SetRecordsReadAtUnknownTime records how many records an attempt has already read, when it is not known when it read them. These
 // records don't count toward the rates in the timeline.
-func (a *Attempt) SetUntimedRecords(records int64, now model.Time) {
-	a.untimedRecords = records
-	a.countedAt = now
+func (a *Attempt) SetRecordsReadAtUnknownTime(records int64, now model.Time) {
+	a.recordsReadAtUnknownTime = records
+	a.recordsCountedAt = now
 }
 
 // New returns a history that starts from the job's durable state. The argument columns is the maximum number of
@@ -82,17 +82,17 @@ func (h *History) BeginAttempt(worker model.WorkerID, stage, slots int, now mode
 	}
 
 	row := h.liveTimeline.rows.acquireRow(worker)
-	return Attempt{timelineRow: row, stage: stage, slots: slots, startedAt: now, countedAt: now}
+	return Attempt{timelineRow: row, stage: stage, slots: slots, startedAt: now, recordsCountedAt: now}
 }
 
 // RecordProgress records how many records an attempt has read in all.
 func (h *History) RecordProgress(a *Attempt, records int64, now model.Time) {
 	h.liveTimeline.advanceTo(now)
-	records -= a.untimedRecords
-	if records > a.countedRecords {
-		h.liveTimeline.distributeRecords(float64(records-a.countedRecords), a.countedAt)
-		a.countedRecords = records
-		a.countedAt = now
+	records -= a.recordsReadAtUnknownTime
+	if records > a.recordsOnTimeline {
+		h.liveTimeline.spreadRecordsOverColumns(float64(records-a.recordsOnTimeline), a.recordsCountedAt)
+		a.recordsOnTimeline = records
+		a.recordsCountedAt = now
 	}
 }
 
@@ -101,7 +101,7 @@ func (h *History) RecordProgress(a *Attempt, records int64, now model.Time) {
 func (h *History) RecordStreamStatus(a *Attempt, s *pb.StreamStatus, now model.Time) {
 	h.liveTimeline.advanceTo(now)
 	// If the stream has reported no new records, it was idle until now. Don't spread later records over that time.
-	a.countedAt = now
+	a.recordsCountedAt = now
 
 	g := &h.liveTimeline.gauges
 	g.lagSeconds = float32Seconds(s.Lag.AsDuration())
@@ -110,8 +110,8 @@ func (h *History) RecordStreamStatus(a *Attempt, s *pb.StreamStatus, now model.T
 	g.epochDelaySeconds = float32Seconds(s.EpochDelay.AsDuration())
 }
 
-// RecordWantedSlots records how many slots the job wants from now on.
-func (h *History) RecordWantedSlots(slots int, now model.Time) {
+// RecordSlotDemand records how many slots the job wants from now on.
+func (h *History) RecordSlotDemand(slots int, now model.Time) {
 	h.liveTimeline.advanceTo(now)
 	h.liveTimeline.gauges.wantedSlots = float32(slots)
 }
@@ -120,7 +120,7 @@ func (h *History) RecordWantedSlots(slots int, now model.Time) {
 func (h *History) EndAttempt(a *Attempt, outcome pb.SpanOutcome, now model.Time) {
 	h.liveTimeline.advanceTo(now)
 	h.liveTimeline.busySlots -= a.slots
-	row := a.timelineRow.resolveMerged()
+	row := a.timelineRow.survivingRowAfterMerges()
 	row.runningAttempts--
 	h.liveTimeline.drawAttempt(row, a, outcome)
 

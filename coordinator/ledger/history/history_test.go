@@ -161,7 +161,7 @@ func TestProgressStrip_RedactsFileNames(t *testing.T) {
 	}
 }
 
-func TestProgressStrip_BoundsBadRecordMarks(t *testing.T) {
+func TestProgressStrip_LimitsStoredBadRecordRanges(t *testing.T) {
 	c := newScanHistory(1_000_000)
 	for at := model.Position(0); at < 1_000_000; at += 100 {
 		c.MarkBadRecords(1, at, at+1)

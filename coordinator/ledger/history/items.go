@@ -16,7 +16,7 @@ import (
 // names of items, whereas the ledger tracks only ranges of positions. This file connects the two:
 //
 //  1. While an attempt runs, RecordCurrentItem remembers the item that it is processing.
-//  2. If the attempt ends without a result, it is added to a summary that rangeAttempts keeps for its range.
+//  2. If the attempt ends without a result, it is added to a summary that attemptSummariesByRange keeps for its range.
 //  3. When a batch finishes that range, the summary is removed and becomes part of finishedItems. Each item therefore
 //     ends exactly once.
 
@@ -36,10 +36,10 @@ const (
 
 // itemLabel identifies an item: either a single record, or the whole input of a batch.
 type itemLabel struct {
-	name, file    string
-	offset        int64
-	isRecord      bool
-	isPartOfInput bool // the item covers only a part of the named input
+	name, file            string
+	offset                int64
+	isRecord              bool
+	coversOnlyPartOfInput bool // the item covers only a part of the named input
 }
 
 // item is a row in the job's table of inputs. The same type summarizes the earlier attempts at a range that
@@ -91,15 +91,15 @@ func (it item) withLaterAttempts(later item) item {
 // time spent on that part is unknown.
 func (it item) asPartOfBatch() item {
 	it.elapsed = 0
-	it.isPartOfInput = true
+	it.coversOnlyPartOfInput = true
 	return it
 }
 
-// rangeAttempts holds, for each unfinished range of a stage, a summary of the earlier attempts at that range.
-type rangeAttempts struct{ batching.Spans[item] }
+// attemptSummariesByRange holds, for each unfinished range of a stage, a summary of the earlier attempts at that range.
+type attemptSummariesByRange struct{ batching.Spans[item] }
 
 // summaryForRange returns the summary of the earlier attempts at a range. It has no attempts if there were none.
-func (a rangeAttempts) summaryForRange(r model.Range) item {
+func (a attemptSummariesByRange) summaryForRange(r model.Range) item {
 	if !a.Overlaps(r.From, r.To) {
 		return item{stage: r.Stage}
 	}
@@ -111,7 +111,7 @@ func (a rangeAttempts) summaryForRange(r model.Range) item {
 }
 
 // takeSummary removes the summary of a range and returns it. If worker is not empty, it replaces the summary's worker.
-func (a *rangeAttempts) takeSummary(r model.Range, worker model.WorkerID) item {
+func (a *attemptSummariesByRange) takeSummary(r model.Range, worker model.WorkerID) item {
 	it := a.summaryForRange(r)
 	for a.Overlaps(r.From, r.To) {
 		i := a.FirstEndingAfter(r.From)
@@ -126,13 +126,13 @@ func (a *rangeAttempts) takeSummary(r model.Range, worker model.WorkerID) item {
 }
 
 // putSummary stores the summary of a range, unless the range is empty or the list is full.
-func (a *rangeAttempts) putSummary(from, to model.Position, it item) {
+func (a *attemptSummariesByRange) putSummary(from, to model.Position, it item) {
 	if from < to && len(a.List) < maxItemRows {
 		a.Insert(from, to, it)
 	}
 }
 
-func (a *rangeAttempts) addAttempt(r model.Range, worker model.WorkerID, later item) {
+func (a *attemptSummariesByRange) addAttempt(r model.Range, worker model.WorkerID, later item) {
 	a.putSummary(r.From, r.To, a.takeSummary(r, worker).withLaterAttempts(later))
 }
 
@@ -177,7 +177,7 @@ func (f *finishedItems) addSucceeded(it item) {
 
 // RecordCurrentItem records the input and the call that a running attempt is currently processing.
 func (a *Attempt) RecordCurrentItem(p *workpb.Progress) {
-	a.hasReported = true
+	a.hasReportedProgress = true
 	a.inputName = p.InputName
 	a.currentCall = p.CurrentCall
 }
@@ -272,7 +272,7 @@ func (h *History) recordFinishedItems(o *workpb.Outcome, worker model.WorkerID) 
 	case stagePlan.Cut.GetSerial(): // a stream lists only its bad records
 		return
 	case stagePlan.Calls != nil:
-		finished.addCalls(o, earlier)
+		finished.addItemsFromCalls(o, earlier)
 		return
 	case earlier.attempts > 0:
 		finished.retriedCount++
@@ -285,9 +285,9 @@ func (h *History) recordFinishedItems(o *workpb.Outcome, worker model.WorkerID) 
 	finished.addSucceeded(earlier.withLaterAttempts(latest))
 }
 
-// addCalls adds an item for each call that a batch has reported. If the batch had earlier attempts, they are added
+// addItemsFromCalls adds an item for each call that a batch has reported. If the batch had earlier attempts, they are added
 // to the attempts of each item.
-func (f *finishedItems) addCalls(o *workpb.Outcome, earlier item) {
+func (f *finishedItems) addItemsFromCalls(o *workpb.Outcome, earlier item) {
 	good := max(o.Counters.GetRecordsIn()-o.Counters.GetRecordsSkipped(), 0)
 	retried := min(int64(o.RecoveredRecords), good)
 	if earlier.attempts > 0 {

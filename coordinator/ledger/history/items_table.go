@@ -20,7 +20,7 @@ import (
 // loadItemsFromState adds the failed items that are in the job's durable state.
 func (h *History) loadItemsFromState() {
 	j := h.job
-	h.startedMidJob = j.Plan != nil || j.ReopenedAt > 0
+	h.lacksEarlierHistory = j.Plan != nil || j.LastRetriedAt > 0
 
 	addBadRecords := func(records int64, reports []*pb.Failure) {
 		for _, f := range reports {
@@ -36,7 +36,7 @@ func (h *History) loadItemsFromState() {
 	}
 	all, stageFailing := countBadRecords(j)
 	addBadRecords(stageFailing, j.FailedRecordReports)
-	addBadRecords(all-stageFailing, j.SkippedRecordReports)
+	addBadRecords(all-stageFailing, j.UnreadableRecordReports)
 
 	// Restore the earlier attempts at ranges that have failed and are not finished yet.
 	for n := 1; n < len(j.Stages) && !j.StagePlan(n).Cut.GetSerial(); n++ {
@@ -59,7 +59,7 @@ func (h *History) loadItemsFromState() {
 
 // buildItemTable returns a new message with the job's items.
 func (h *History) buildItemTable(running []RunningAttempt, now model.Time) *pb.ItemTable {
-	fatal := h.itemsThatFailedJob()
+	fatal := h.itemsCausingJobFailure()
 	// The job's latest retry failed and was undone. Show the durable state instead of this history, because the
 	// records that the retry recovered are dead-lettered again.
 	if h.job.WasRetryRolledBack() {
@@ -72,7 +72,7 @@ func (h *History) buildItemTable(running []RunningAttempt, now model.Time) *pb.I
 		filesByPath[f.Path] = f
 	}
 
-	table := &pb.ItemTable{LacksHistory: h.startedMidJob}
+	table := &pb.ItemTable{LacksHistory: h.lacksEarlierHistory}
 	textBytes := 0
 	// addRows lists as many items as fit. The total also counts the items in that state that were not retained.
 	addRows := func(state pb.ItemState, items []item, total int64) {
@@ -106,14 +106,14 @@ func (h *History) buildItemTable(running []RunningAttempt, now model.Time) *pb.I
 	return table
 }
 
-func (h *History) itemsThatFailedJob() (items []item) {
+func (h *History) itemsCausingJobFailure() (items []item) {
 	failure := h.job.Failure
 	r := model.RangeFromProto(failure.GetRange())
 	if r.Stage == 0 || r.Stage >= len(h.job.Stages) {
 		return nil
 	}
 
-	earlier := h.peekStage(r.Stage).earlierAttempts.summaryForRange(r)
+	earlier := h.stageHistoryOrDefault(r.Stage).earlierAttempts.summaryForRange(r)
 	badRecords := failure.Detail.GetBadRecords()
 	for _, bad := range badRecords {
 		items = append(items, earlier.withLaterAttempts(itemFromBadRecord(bad)))
@@ -138,8 +138,8 @@ func (h *History) runningItems(running []RunningAttempt, now model.Time) (items 
 		if !attempt.IsInItemTable {
 			continue
 		}
-		earlier := h.peekStage(attempt.stage).earlierAttempts.summaryForRange(attempt.Range)
-		if attempt.hasReported || earlier.attempts > 0 {
+		earlier := h.stageHistoryOrDefault(attempt.stage).earlierAttempts.summaryForRange(attempt.Range)
+		if attempt.hasReportedProgress || earlier.attempts > 0 {
 			earlier.worker = attempt.Worker
 			items = append(items, earlier.withLaterAttempts(attempt.currentItem(now)))
 			busy[attempt.stage].Add(attempt.Range.From, attempt.Range.To)
@@ -181,7 +181,7 @@ func (h *History) itemToProto(it item, state pb.ItemState) *pb.Item {
 	case it.isRecord: // the record is its own name
 	case it.name == "":
 		it.name = "a batch of stage " + stageDisplayName(h.job.Plan, it.stage)
-	case it.isPartOfInput:
+	case it.coversOnlyPartOfInput:
 		it.name = truncateText("a part of " + it.name)
 	}
 

@@ -33,18 +33,18 @@ func (h *History) MarkBadRecords(stage int, from, to model.Position) {
 	bad.Add(from, to)
 }
 
-// stripSection is the part of a strip that shows one scanning stage.
-type stripSection struct {
-	cells                        []*pb.StripCell // all cells of the strip, including those of other sections
-	cellOffset, cellsPerPosition float64         // position p is drawn at cellOffset + p*cellsPerPosition
+// progressStripSection is the part of a strip that shows one scanning stage.
+type progressStripSection struct {
+	cells                             []*pb.StripCell // all cells of the strip, including those of other sections
+	firstCellOffset, cellsPerPosition float64         // position p is drawn at firstCellOffset + p*cellsPerPosition
 }
 
 // coveredCells yields each cell that the range [from, to) touches, together with the fraction of the cell that is
 // covered.
-func (s stripSection) coveredCells(from, to model.Position) iter.Seq2[*pb.StripCell, float32] {
+func (s progressStripSection) coveredCells(from, to model.Position) iter.Seq2[*pb.StripCell, float32] {
 	return func(yield func(*pb.StripCell, float32) bool) {
-		left := s.cellOffset + float64(from)*s.cellsPerPosition
-		right := s.cellOffset + float64(to)*s.cellsPerPosition
+		left := s.firstCellOffset + float64(from)*s.cellsPerPosition
+		right := s.firstCellOffset + float64(to)*s.cellsPerPosition
 		for i := min(int(left+cellRoundingTolerance), len(s.cells)-1); i < len(s.cells); i++ {
 			cellEnd := float64(i + 1)
 			covered := max(min(right, cellEnd)-max(left, cellEnd-1), 0)
@@ -70,7 +70,7 @@ func (h *History) buildProgressStrip(running []RunningAttempt, now model.Time) [
 		return nil
 	}
 
-	section := stripSection{cells: make([]*pb.StripCell, int(min(positions, maxStripCells)))}
+	section := progressStripSection{cells: make([]*pb.StripCell, int(min(positions, maxStripCells)))}
 	for i := range section.cells {
 		section.cells[i] = &pb.StripCell{}
 	}
@@ -91,12 +91,12 @@ func (h *History) buildProgressStrip(running []RunningAttempt, now model.Time) [
 				section.drawRunningAttempt(attempt, now)
 			}
 		}
-		section.cellOffset += sectionCells
+		section.firstCellOffset += sectionCells
 	}
 	return section.cells
 }
 
-func (h *History) drawDoneRanges(s stripSection, stage int) {
+func (h *History) drawDoneRanges(s progressStripSection, stage int) {
 	done := h.job.Stages[stage].DoneRanges.List
 	for i := 0; i < len(done); i++ {
 		// Draw adjacent ranges as one.
@@ -111,7 +111,7 @@ func (h *History) drawDoneRanges(s stripSection, stage int) {
 }
 
 // drawRunningAttempt marks the attempt's range as running. Each cell names the worker of its oldest attempt.
-func (s stripSection) drawRunningAttempt(attempt RunningAttempt, now model.Time) {
+func (s progressStripSection) drawRunningAttempt(attempt RunningAttempt, now model.Time) {
 	for cell, share := range s.coveredCells(attempt.Range.From, attempt.Range.To) {
 		cell.Running = min(cell.Running+share, 1-cell.Done) // capped, since speculative attempts overlap
 		if age := now.Sub(attempt.startedAt); cell.Age == nil || age > cell.Age.AsDuration() {
@@ -122,7 +122,7 @@ func (s stripSection) drawRunningAttempt(attempt RunningAttempt, now model.Time)
 }
 
 // drawBadRanges marks the cells that contain bad records, dead letters or failed batches.
-func (h *History) drawBadRanges(s stripSection, stage int) {
+func (h *History) drawBadRanges(s progressStripSection, stage int) {
 	mark := func(from, to model.Position) {
 		for cell := range s.coveredCells(from, to) {
 			cell.Bad = true
@@ -130,7 +130,7 @@ func (h *History) drawBadRanges(s stripSection, stage int) {
 	}
 
 	durable := h.job.Stages[stage]
-	for _, span := range h.peekStage(stage).badRecordPositions.List {
+	for _, span := range h.stageHistoryOrDefault(stage).badRecordPositions.List {
 		mark(span.From, span.To)
 	}
 	for _, span := range durable.DeadLetteredRanges.List {
@@ -146,7 +146,7 @@ func (h *History) drawBadRanges(s stripSection, stage int) {
 
 // drawFileNames labels each cell with the name of a file that lies in it. Some cells of a large job get no label,
 // because its plan keeps only some of the names.
-func (h *History) drawFileNames(s stripSection, stage int) {
+func (h *History) drawFileNames(s progressStripSection, stage int) {
 	kept := h.job.Plan.Fragments
 	from := model.Position(0)
 	first, end := model.ScannedFragmentRange(h.job.StagePlan(stage), len(kept))

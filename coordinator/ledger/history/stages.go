@@ -24,24 +24,24 @@ type stageHistory struct {
 	slotTime                     time.Duration
 	stepTimes                    []time.Duration
 	badRecordPositions           batching.PositionSet // the positions of its bad records
-	earlierAttempts              rangeAttempts
+	earlierAttempts              attemptSummariesByRange
 }
 
 // getOrAddStage returns the history of stage n for modification. The pointer is valid until a later stage is added.
 func (h *History) getOrAddStage(n int) *stageHistory {
 	for len(h.stages) <= n {
 		// A new entry starts with the slot time that the stage has used under earlier leaders.
-		h.stages = append(h.stages, stageHistory{slotTime: h.job.Stages[len(h.stages)].AllRoundTotals().TotalBatchTime})
+		h.stages = append(h.stages, stageHistory{slotTime: h.job.Stages[len(h.stages)].CumulativeTotals().TotalBatchTime})
 	}
 	return &h.stages[n]
 }
 
-// peekStage returns a copy of a stage's history, without adding an entry for a stage that has not begun.
-func (h *History) peekStage(n int) stageHistory {
+// stageHistoryOrDefault returns a copy of a stage's history, without adding an entry for a stage that has not begun.
+func (h *History) stageHistoryOrDefault(n int) stageHistory {
 	if n < len(h.stages) {
 		return h.stages[n]
 	}
-	return stageHistory{slotTime: h.job.Stages[n].AllRoundTotals().TotalBatchTime}
+	return stageHistory{slotTime: h.job.Stages[n].CumulativeTotals().TotalBatchTime}
 }
 
 // addStepTimes adds the time that a finished batch has spent in each step.
@@ -67,7 +67,9 @@ func (h *History) stagesToShow() []int {
 		}
 	}
 
-	slices.SortStableFunc(others, func(a, b int) int { return cmp.Compare(h.peekStage(b).slotTime, h.peekStage(a).slotTime) })
+	slices.SortStableFunc(others, func(a, b int) int {
+		return cmp.Compare(h.stageHistoryOrDefault(b).slotTime, h.stageHistoryOrDefault(a).slotTime)
+	})
 	all := append(first, others...)
 	return slices.Sorted(slices.Values(all[:min(len(all), maxShownStages)]))
 }
@@ -81,8 +83,8 @@ func (h *History) buildStageStats(running []RunningAttempt, now model.Time) (lis
 			Name:     stageDisplayName(h.job.Plan, n),
 			Reads:    upstreamStages(h.job.Plan, n),
 			Done:     durable.IsComplete(),
-			Batches:  durable.AllRoundTotals().BatchCount,
-			Counters: model.AddCounters(nil, durable.AllRoundTotals().Counters),
+			Batches:  durable.CumulativeTotals().BatchCount,
+			Counters: model.AddCounters(nil, durable.CumulativeTotals().Counters),
 		}
 		if stats.Counters != nil {
 			// The job's status already has the totals of these.
@@ -91,7 +93,7 @@ func (h *History) buildStageStats(running []RunningAttempt, now model.Time) (lis
 		}
 
 		// Add the running attempts to a copy, because the history counts an attempt only when it ends.
-		measured := h.peekStage(n)
+		measured := h.stageHistoryOrDefault(n)
 		for _, attempt := range running {
 			if attempt.stage == n {
 				stats.Running++

@@ -32,22 +32,22 @@ type timeline struct {
 	rows           timelineRows
 
 	busySlots       int // the number of slots in use
-	gauges          gauges
+	gauges          timelineGauges
 	lastBatchDoneAt model.Time
 }
 
-// gauges are measurements that keep their value until they are set again.
-type gauges struct{ wantedSlots, lagSeconds, epochRecords, epochSeconds, epochDelaySeconds float32 }
+// timelineGauges are measurements that keep their value until they are set again.
+type timelineGauges struct{ wantedSlots, lagSeconds, epochRecords, epochSeconds, epochDelaySeconds float32 }
 
 // mergedWithNext merges the gauges of two consecutive columns. It keeps the later values, and the highest lag.
-func (g gauges) mergedWithNext(next gauges) gauges {
+func (g timelineGauges) mergedWithNext(next timelineGauges) timelineGauges {
 	next.lagSeconds = max(g.lagSeconds, next.lagSeconds)
 	return next
 }
 
 // columnSample holds the measurements for one column of the timeline.
 type columnSample struct {
-	gauges
+	timelineGauges
 	finishedBatches               uint32
 	batchRecords                  int64
 	batchTime, timeBetweenBatches time.Duration
@@ -57,7 +57,7 @@ type columnSample struct {
 
 func (s columnSample) mergedWithNext(next columnSample) columnSample {
 	return columnSample{
-		gauges:             s.gauges.mergedWithNext(next.gauges),
+		timelineGauges:     s.timelineGauges.mergedWithNext(next.timelineGauges),
 		finishedBatches:    s.finishedBatches + next.finishedBatches,
 		batchRecords:       s.batchRecords + next.batchRecords,
 		batchTime:          s.batchTime + next.batchTime,
@@ -84,8 +84,8 @@ func (t *timeline) columnStart(column int) model.Time {
 	return t.startedAt.Add(time.Duration(column) * t.columnWidth)
 }
 
-// timeInColumnSince returns how much of a column's time lies in the interval [from, t.now].
-func (t *timeline) timeInColumnSince(column int, from model.Time) time.Duration {
+// columnOverlapSince returns how much of a column's time lies in the interval [from, t.now].
+func (t *timeline) columnOverlapSince(column int, from model.Time) time.Duration {
 	return min(t.now, t.columnStart(column+1)).Sub(max(from, t.columnStart(column)))
 }
 
@@ -119,20 +119,20 @@ func (t *timeline) advanceTo(to model.Time) {
 			t.samples = append(t.samples, columnSample{})
 		}
 		s := &t.samples[i]
-		s.slotTime += t.timeInColumnSince(i, from) * time.Duration(t.busySlots)
-		s.gauges = s.gauges.mergedWithNext(t.gauges)
+		s.slotTime += t.columnOverlapSince(i, from) * time.Duration(t.busySlots)
+		s.timelineGauges = s.timelineGauges.mergedWithNext(t.gauges)
 	}
 }
 
-// distributeRecords distributes a number of records evenly over the interval [from, t.now].
-func (t *timeline) distributeRecords(records float64, from model.Time) {
+// spreadRecordsOverColumns distributes a number of records evenly over the interval [from, t.now].
+func (t *timeline) spreadRecordsOverColumns(records float64, from model.Time) {
 	if last := len(t.samples) - 1; from >= t.columnStart(last) {
 		t.samples[last].recordsRead += records
 		return
 	}
 	rate := records / float64(t.now.Sub(from))
 	for i := t.columnAt(from); i < len(t.samples); i++ {
-		t.samples[i].recordsRead += rate * float64(t.timeInColumnSince(i, from))
+		t.samples[i].recordsRead += rate * float64(t.columnOverlapSince(i, from))
 	}
 }
 
@@ -177,21 +177,21 @@ func (h *History) buildTimeline(running []RunningAttempt, wantedSlots int, now m
 	t.gauges.wantedSlots = float32(wantedSlots)
 	t.advanceTo(now)
 	for _, attempt := range running {
-		row := slices.Index(h.liveTimeline.rows, attempt.timelineRow.resolveMerged())
+		row := slices.Index(h.liveTimeline.rows, attempt.timelineRow.survivingRowAfterMerges())
 		t.drawAttempt(t.rows[row], attempt.Attempt, pb.SpanOutcome_SPAN_OUTCOME_RUNNING)
-		t.distributeRecords(h.estimateUnreportedRecords(attempt.Attempt, now), attempt.countedAt)
+		t.spreadRecordsOverColumns(h.estimateUnreportedRecords(attempt.Attempt, now), attempt.recordsCountedAt)
 	}
 
 	msg := &pb.Timeline{Start: wallClockTimestamp(t.startedAt, skew), Width: durationpb.New(t.columnWidth)}
 	for i, s := range t.samples {
-		msg.Samples = append(msg.Samples, s.toProto(t.timeInColumnSince(i, t.startedAt)))
+		msg.Samples = append(msg.Samples, s.toProto(t.columnOverlapSince(i, t.startedAt)))
 	}
 	for _, r := range t.rows {
 		msg.Rows = append(msg.Rows, &pb.TimelineRow{Worker: string(r.worker), Spans: r.toSpans()})
 	}
 
 	// If the last column is still too short for meaningful rates, reuse the rates of the previous column.
-	if n := len(msg.Samples) - 1; n > 0 && t.timeInColumnSince(n, t.startedAt) < t.columnWidth/2 {
+	if n := len(msg.Samples) - 1; n > 0 && t.columnOverlapSince(n, t.startedAt) < t.columnWidth/2 {
 		last, previous := msg.Samples[n], msg.Samples[n-1]
 		last.RecordsPerSecond = previous.RecordsPerSecond
 		last.BusySlots = previous.BusySlots
@@ -207,15 +207,15 @@ const progressStallTimeout = 5 * time.Second
 // estimateUnreportedRecords estimates the records that an attempt has read since its last report. Without this
 // estimate, every running job would seem to have just slowed down.
 func (h *History) estimateUnreportedRecords(a *Attempt, now model.Time) float64 {
-	records := a.countedRecords
+	records := a.recordsOnTimeline
 	took := now.Sub(a.startedAt)
 	// If the attempt has reported nothing yet, use the stage's average speed.
-	if stage := h.job.Stages[a.stage]; a.countedAt == a.startedAt {
+	if stage := h.job.Stages[a.stage]; a.recordsCountedAt == a.startedAt {
 		records = stage.Counters.GetRecordsIn()
 		took = stage.TotalBatchTime
 	}
 
-	sinceReport := now.Sub(a.countedAt)
+	sinceReport := now.Sub(a.recordsCountedAt)
 	if took <= 0 || sinceReport > progressStallTimeout {
 		return 0
 	}

@@ -17,10 +17,10 @@ type timelineRows []*timelineRow
 
 // timelineRow is one line of the timeline.
 type timelineRow struct {
-	worker          model.WorkerID // empty if several workers share the row
-	cells           []timelineCell // one cell per column, up to the last column that was drawn
-	runningAttempts int
-	isShared        bool // the row may show several attempts at the same time
+	worker                model.WorkerID // empty if several workers share the row
+	cells                 []timelineCell // one cell per column, up to the last column that was drawn
+	runningAttempts       int
+	hasConcurrentAttempts bool // the row may show several attempts at the same time
 	// mergedInto is set once this row has been merged into another row. Running attempts may still point to the old
 	// row.
 	mergedInto *timelineRow
@@ -70,7 +70,7 @@ func (c timelineCell) mergedWithNext(next timelineCell) timelineCell {
 func (list *timelineRows) acquireRow(worker model.WorkerID) *timelineRow {
 	r := list.findOrAddRow(worker)
 	r.runningAttempts++
-	r.isShared = r.isShared || r.runningAttempts > 1
+	r.hasConcurrentAttempts = r.hasConcurrentAttempts || r.runningAttempts > 1
 	return r
 }
 
@@ -149,7 +149,7 @@ func (list *timelineRows) mergeTwoRows(keep int) {
 
 func (list *timelineRows) clone() (copies timelineRows) {
 	for _, r := range *list {
-		copies = append(copies, &timelineRow{worker: r.worker, cells: slices.Clone(r.cells), isShared: r.isShared})
+		copies = append(copies, &timelineRow{worker: r.worker, cells: slices.Clone(r.cells), hasConcurrentAttempts: r.hasConcurrentAttempts})
 	}
 	return copies
 }
@@ -161,12 +161,12 @@ func (r *timelineRow) mergeRow(other *timelineRow) {
 		r.cells[i] = r.cells[i].overlaidWith(c)
 	}
 	r.runningAttempts += other.runningAttempts
-	r.isShared = true
+	r.hasConcurrentAttempts = true
 	*other = timelineRow{mergedInto: r}
 }
 
-// resolveMerged returns the row into which r was merged, or r itself.
-func (r *timelineRow) resolveMerged() *timelineRow {
+// survivingRowAfterMerges returns the row into which r was merged, or r itself.
+func (r *timelineRow) survivingRowAfterMerges() *timelineRow {
 	for r.mergedInto != nil {
 		r = r.mergedInto
 	}
@@ -186,7 +186,7 @@ func (r *timelineRow) toSpans() (list []*pb.Span) {
 	for i, c := range r.cells {
 		switch {
 		case c.worstOutcome == 0: // idle
-		case r.continuesSpanAt(i):
+		case r.cellExtendsPreviousSpan(i):
 			last.To++
 			last.Attempts += c.attemptsStarted
 		default:
@@ -207,8 +207,8 @@ func (r *timelineRow) toSpans() (list []*pb.Span) {
 	return list
 }
 
-// continuesSpanAt reports whether cell i belongs to the same span as the cell before it.
-func (r *timelineRow) continuesSpanAt(i int) bool {
+// cellExtendsPreviousSpan reports whether cell i belongs to the same span as the cell before it.
+func (r *timelineRow) cellExtendsPreviousSpan(i int) bool {
 	if i == 0 {
 		return false
 	}
@@ -221,5 +221,5 @@ func (r *timelineRow) continuesSpanAt(i int) bool {
 	// An attempt is long if it extends into the next cell. Consecutive short attempts form one span.
 	isLong := i+1 < len(r.cells) && r.cells[i+1].attemptsStarted == 0 && r.cells[i+1].worstOutcome != 0
 	bothShort := before.attemptsStarted > 0 && !isLong
-	return c.attemptsStarted == 0 || r.isShared || bothShort
+	return c.attemptsStarted == 0 || r.hasConcurrentAttempts || bothShort
 }

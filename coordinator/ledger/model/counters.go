@@ -68,7 +68,7 @@ func AddCustomCounters(sum *pb.Counters, custom map[string]int64) {
 }
 
 // SlotTime is a pb.SlotTime as a plain Go value, which is easier to add up.
-type SlotTime struct{ Useful, Retried, Bisected, Speculated, Discarded, Idle, LinkWait Duration }
+type SlotTime struct{ Useful, Retried, Bisected, Speculated, Discarded, Idle, NetworkWait Duration }
 
 // SlotTimeFromProto converts a message to a SlotTime. It returns the zero value for nil.
 func SlotTimeFromProto(m *pb.SlotTime) SlotTime {
@@ -76,13 +76,13 @@ func SlotTimeFromProto(m *pb.SlotTime) SlotTime {
 		return SlotTime{}
 	}
 	return SlotTime{
-		Useful:     m.Useful.AsDuration(),
-		Retried:    m.Retried.AsDuration(),
-		Bisected:   m.Bisected.AsDuration(),
-		Speculated: m.Speculated.AsDuration(),
-		Discarded:  m.Refused.AsDuration(),
-		Idle:       m.Idle.AsDuration(),
-		LinkWait:   m.Link.AsDuration(),
+		Useful:      m.Useful.AsDuration(),
+		Retried:     m.Retried.AsDuration(),
+		Bisected:    m.Bisected.AsDuration(),
+		Speculated:  m.Speculated.AsDuration(),
+		Discarded:   m.Refused.AsDuration(),
+		Idle:        m.Idle.AsDuration(),
+		NetworkWait: m.Link.AsDuration(),
 	}
 }
 
@@ -95,7 +95,7 @@ func (t SlotTime) Proto() *pb.SlotTime {
 		Speculated: durationpb.New(t.Speculated),
 		Refused:    durationpb.New(t.Discarded),
 		Idle:       durationpb.New(t.Idle),
-		Link:       DurationOrNil(t.LinkWait),
+		Link:       DurationOrNil(t.NetworkWait),
 	}
 }
 
@@ -107,5 +107,5 @@ func (t *SlotTime) Add(o SlotTime) {
 	t.Speculated += o.Speculated
 	t.Discarded += o.Discarded
 	t.Idle += o.Idle
-	t.LinkWait += o.LinkWait
+	t.NetworkWait += o.NetworkWait
 }

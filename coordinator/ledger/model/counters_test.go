@@ -24,7 +24,7 @@ func TestAddCounters_LimitsCustomCounterNames(t *testing.T) {
 	}
 }
 
-func TestAddCounters_LimitsNotes(t *testing.T) {
+func TestAddCounters_LimitsNumberOfUserNotes(t *testing.T) {
 	var sum *pb.Counters
 	for i := range 4 * note.MaxGathered {
 		sum = AddCounters(sum, &pb.Counters{Notes: []*pb.Note{note.ChangedOnWrite.New("column", fmt.Sprint(i/2))}})

@@ -46,7 +46,7 @@ func validateIteration(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 		return errors.New("ends a round whose stages are out of order")
 	case !s.Replans || slices.ContainsFunc(p.Stages[r.Before-1:n-1], (*workpb.StagePlan).GetReplans):
 		return errors.New("ends a round: it must replan, and no other stage of the round may")
-	case HasRecordPositions(p.Stages[r.Before-1]):
+	case PositionsIdentifyRecords(p.Stages[r.Before-1]):
 		return errors.New("ends a round: the first state must be made of outputs")
 	case !inRange(int64(r.MaxRounds), 1, jobspec.MaxRounds):
 		return errors.New("ends a round, and allows none or too many")

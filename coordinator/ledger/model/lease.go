@@ -19,9 +19,9 @@ const (
 	KindExecute     = pb.LeaseKind_LEASE_KIND_EXECUTE
 )
 
-// IsBadRecordSearch reports whether a kind of lease is part of the search for a bad record. The search halves a
+// IsBisectOrDeadLetterLease reports whether a kind of lease is part of the search for a bad record. The search halves a
 // failed batch until one record is left, and then dead-letters that record.
-func IsBadRecordSearch(k LeaseKind) bool { return k == KindBisect || k == KindDeadLetter }
+func IsBisectOrDeadLetterLease(k LeaseKind) bool { return k == KindBisect || k == KindDeadLetter }
 
 // OutcomeClass is how an attempt ended.
 type OutcomeClass = pb.OutcomeClass
@@ -56,9 +56,9 @@ func IsWorkerSpecificFailure(c OutcomeClass) bool {
 	return c == ClassInputMissing || c == ClassIneligible
 }
 
-// ShouldReplaceFailure reports whether a new failure should replace the one that is recorded for a batch. It should if
+// ShouldReplaceRecordedFailure reports whether a new failure should replace the one that is recorded for a batch. It should if
 // the new failure uses up an attempt, and the recorded one was only the worker's problem.
-func ShouldReplaceFailure(recorded OutcomeClass, usesAttempt bool) bool {
+func ShouldReplaceRecordedFailure(recorded OutcomeClass, usesAttempt bool) bool {
 	return usesAttempt && IsWorkerSpecificFailure(recorded)
 }
 
@@ -98,9 +98,9 @@ func (r Range) Proto() *pb.Range {
 	return &pb.Range{Job: uint64(r.Job), Stage: uint32(r.Stage), From: int64(r.From), To: int64(r.To)}
 }
 
-// RetainedRange returns the part of a lease's range that its worker still processes. The worker has given back all
-// positions starting at returnedFrom. If returnedFrom is not inside the range, RetainedRange returns the whole range.
-func RetainedRange(r *pb.Range, returnedFrom int64) *pb.Range {
+// RangeKeptByWorker returns the part of a lease's range that its worker still processes. The worker has given back all
+// positions starting at returnedFrom. If returnedFrom is not inside the range, RangeKeptByWorker returns the whole range.
+func RangeKeptByWorker(r *pb.Range, returnedFrom int64) *pb.Range {
 	if returnedFrom <= r.GetFrom() || returnedFrom >= r.GetTo() {
 		return r
 	}

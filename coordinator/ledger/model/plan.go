@@ -59,7 +59,7 @@ func Fragments(p *workpb.Plan) iter.Seq2[int, *workpb.Fragment] {
 		return slices.All(p.Fragments)
 	}
 	return func(yield func(int, *workpb.Fragment) bool) {
-		layout := layoutReader{rest: p.FileList.Layout}
+		layout := fileListDecoder{rest: p.FileList.Layout}
 		f := &workpb.Fragment{Unit: p.FileList.Unit}
 		for i := 0; len(layout.rest) > 0; i++ {
 			layout.readFragment(f)
@@ -70,16 +70,16 @@ func Fragments(p *workpb.Plan) iter.Seq2[int, *workpb.Fragment] {
 	}
 }
 
-// layoutReader decodes the layout of a file list, which is a sequence of varints. Each fragment has its extent, its
+// fileListDecoder decodes the layout of a file list, which is a sequence of varints. Each fragment has its extent, its
 // size, a header, and then the distance of each cut point from the previous one. The header's lowest bit is
 // Fragment.Whole, and its other bits are the number of cut points.
-type layoutReader struct {
+type fileListDecoder struct {
 	rest        []byte
 	isMalformed bool
 }
 
 // readFragment overwrites f with the next fragment.
-func (r *layoutReader) readFragment(f *workpb.Fragment) {
+func (r *fileListDecoder) readFragment(f *workpb.Fragment) {
 	f.Extent = r.readVarint()
 	f.SizeBytes = r.readVarint()
 	header := r.readVarint()
@@ -96,7 +96,7 @@ func (r *layoutReader) readFragment(f *workpb.Fragment) {
 	}
 }
 
-func (r *layoutReader) readVarint() int64 {
+func (r *fileListDecoder) readVarint() int64 {
 	value, n := binary.Uvarint(r.rest)
 	if n <= 0 {
 		r.isMalformed = true

@@ -13,17 +13,17 @@ import (
 // may also have reads, each of which brings it the outputs of earlier stages. Stage numbers begin at 1, so stage n is
 // Plan.Stages[n-1].
 
-// DividesRecords reports whether a read divides its records among the batches, so that each record goes to only one
+// DividesRecordsAmongBatches reports whether a read divides its records among the batches, so that each record goes to only one
 // batch.
-func DividesRecords(r *workpb.StageRead) bool { return !r.Mode.IsAll() }
+func DividesRecordsAmongBatches(r *workpb.StageRead) bool { return !r.Mode.IsAll() }
 
 // DividesRecordsByKey reports whether a read divides its records by their keys.
 func DividesRecordsByKey(r *workpb.StageRead) bool {
 	return r.Mode == workpb.ReadMode_READ_MODE_HASH || r.Mode == workpb.ReadMode_READ_MODE_RANGE
 }
 
-// HasKeyedOutput reports whether a stage's outputs are sorted by a key. It is false for nil.
-func HasKeyedOutput(s *workpb.StagePlan) bool {
+// HasKeySortedOutput reports whether a stage's outputs are sorted by a key. It is false for nil.
+func HasKeySortedOutput(s *workpb.StagePlan) bool {
 	return s.GetOutput() == workpb.OutputKind_OUTPUT_KIND_KEYED
 }
 
@@ -37,12 +37,14 @@ func ReadsUpstreamRecords(s *workpb.StagePlan) bool {
 	return s.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS
 }
 
-// HasRecordPositions reports whether a stage's positions identify records. Only such a stage can dead-letter a single
+// PositionsIdentifyRecords reports whether a stage's positions identify records. Only such a stage can dead-letter a single
 // bad record.
-func HasRecordPositions(s *workpb.StagePlan) bool { return IsScanStage(s) || ReadsUpstreamRecords(s) }
+func PositionsIdentifyRecords(s *workpb.StagePlan) bool {
+	return IsScanStage(s) || ReadsUpstreamRecords(s)
+}
 
-// IsPartitioned reports whether a stage's positions are partitions. It is false for nil.
-func IsPartitioned(s *workpb.StagePlan) bool {
+// ReadsShufflePartitions reports whether a stage's positions are partitions. It is false for nil.
+func ReadsShufflePartitions(s *workpb.StagePlan) bool {
 	return s.GetInput() == workpb.StageInput_STAGE_INPUT_PARTITIONS
 }
 
@@ -88,8 +90,8 @@ func StageReads(p *workpb.Plan, stage int) []*workpb.StageRead {
 	return []*workpb.StageRead{{Stages: []uint32{uint32(stage - 1)}}}
 }
 
-// CollectsPreviousStage reports whether a stage is one batch that reads only the previous stage.
-func CollectsPreviousStage(p *workpb.Plan, stage int) bool {
+// ReadsPreviousStageInOneBatch reports whether a stage is one batch that reads only the previous stage.
+func ReadsPreviousStageInOneBatch(p *workpb.Plan, stage int) bool {
 	reads := StageReads(p, stage)
 	if p.Stages[stage-1].Input != workpb.StageInput_STAGE_INPUT_COLLECT || len(reads) != 1 {
 		return false
@@ -97,8 +99,8 @@ func CollectsPreviousStage(p *workpb.Plan, stage int) bool {
 	return reads[0].Table == "" && slices.Equal(reads[0].Stages, []uint32{uint32(stage - 1)})
 }
 
-// WithTailStages returns a plan that has the first n stages of p, followed by tail.
-func WithTailStages(p *workpb.Plan, n int, tail []*workpb.StagePlan) *workpb.Plan {
+// WithStagesReplacedAfter returns a plan that has the first n stages of p, followed by tail.
+func WithStagesReplacedAfter(p *workpb.Plan, n int, tail []*workpb.StagePlan) *workpb.Plan {
 	q := ShallowCopy(p)
 	q.Stages = slices.Concat(p.Stages[:n], tail)
 	if q.Original == nil {
@@ -107,8 +109,8 @@ func WithTailStages(p *workpb.Plan, n int, tail []*workpb.StagePlan) *workpb.Pla
 	return q
 }
 
-// OriginalPlan returns a plan in its original form, before any stage that replans replaced the later stages.
-func OriginalPlan(p *workpb.Plan) *workpb.Plan {
+// PlanBeforeReplanning returns a plan in its original form, before any stage that replans replaced the later stages.
+func PlanBeforeReplanning(p *workpb.Plan) *workpb.Plan {
 	if p.Original != nil {
 		p = ShallowCopy(p)
 		p.Stages = p.Original

@@ -99,7 +99,7 @@ func validateStage(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 	if err := validateStageSettings(p, n, s); err != nil {
 		return err
 	}
-	if err := validateReads(n, s); err != nil {
+	if err := validateStageReads(n, s); err != nil {
 		return err
 	}
 	if err := validateIteration(p, n, s); err != nil {
@@ -114,13 +114,13 @@ func validateStageSettings(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 		return errors.New("reads no fragments: the first stage must")
 	case first > end || end > FragmentCount(p):
 		return fmt.Errorf("reads %d fragments from number %d: the plan has %d", end-first, first, FragmentCount(p))
-	case IsPartitioned(s) && (s.Partitions < 1 || s.Partitions > jobspec.MaxPartitions):
+	case ReadsShufflePartitions(s) && (s.Partitions < 1 || s.Partitions > jobspec.MaxPartitions):
 		return fmt.Errorf("has %d partitions: 1 to %d are allowed", s.Partitions, jobspec.MaxPartitions)
-	case ReadsUpstreamRecords(s) && !hasForwardedInput(s):
+	case ReadsUpstreamRecords(s) && !mainInputUsesForwardMode(s):
 		return errors.New("reads records: its first read must forward them")
 	case !inRange(s.Calls.GetPositions(), 0, maxPositions) || s.Calls.GetRetries() > jobspec.MaxRetries:
 		return errors.New("makes calls of an impossible size, or repeats them too often")
-	case s.PrefixLimit != nil && (!HasRecordPositions(s) || *s.PrefixLimit < 0):
+	case s.PrefixLimit != nil && (!PositionsIdentifyRecords(s) || *s.PrefixLimit < 0):
 		return errors.New("ends after a number of records: it must read fragments, and the number can't be negative")
 	case s.Replans && (s.Input != workpb.StageInput_STAGE_INPUT_COLLECT || s.Commits):
 		return errors.New("replans: it must be one batch that collects outputs")
@@ -141,10 +141,10 @@ func validatePipelineProducer(p *workpb.Plan, n int, s *workpb.StagePlan) error 
 	if !s.Feeds {
 		return nil
 	}
-	if !HasRecordPositions(s) || s.PrefixLimit != nil || EnclosingIteration(p, n) != nil {
+	if !PositionsIdentifyRecords(s) || s.PrefixLimit != nil || EnclosingIteration(p, n) != nil {
 		return errors.New("feeds the next stage: it must read all of its records, once")
 	}
-	if n == len(p.Stages) || !ReadsUpstreamRecords(p.Stages[n]) || !hasForwardedInput(p.Stages[n]) {
+	if n == len(p.Stages) || !ReadsUpstreamRecords(p.Stages[n]) || !mainInputUsesForwardMode(p.Stages[n]) {
 		return errors.New("feeds the next stage, which must read records")
 	}
 
@@ -156,9 +156,9 @@ func validatePipelineProducer(p *workpb.Plan, n int, s *workpb.StagePlan) error 
 	return nil
 }
 
-// hasForwardedInput reports whether a stage gets its main input by forwarding, in which each record goes to exactly
+// mainInputUsesForwardMode reports whether a stage gets its main input by forwarding, in which each record goes to exactly
 // one batch. The main input is the stage's first read, which feeds its first step.
-func hasForwardedInput(s *workpb.StagePlan) bool {
+func mainInputUsesForwardMode(s *workpb.StagePlan) bool {
 	return len(s.Reads) > 0 && s.Reads[0].Table == "" && s.Reads[0].Mode == workpb.ReadMode_READ_MODE_FORWARD
 }
 
@@ -167,7 +167,7 @@ func hasOnePositionPerBatch(c *workpb.CutPolicy) bool {
 	return c.GetRule() == workpb.CutRule_CUT_RULE_RECORDS && c.GetSize() == 1
 }
 
-func validateReads(n int, s *workpb.StagePlan) error {
+func validateStageReads(n int, s *workpb.StagePlan) error {
 	edges := 0
 	for i, r := range s.Reads {
 		edges += max(len(r.Stages), 1)
@@ -176,7 +176,7 @@ func validateReads(n int, s *workpb.StagePlan) error {
 			return fmt.Errorf("reads more than %d stages", jobspec.MaxPlanStages)
 		case r.Table == "" && (i > 0 || IsScanStage(s)):
 			return errors.New("has two inputs for its first step: its other reads must name tables")
-		case DividesRecords(r) && IsScanStage(s):
+		case DividesRecordsAmongBatches(r) && IsScanStage(s):
 			return errors.New("reads fragments: each of its batches must read all outputs of other stages")
 		}
 

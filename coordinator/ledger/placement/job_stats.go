@@ -40,8 +40,8 @@ type JobStats struct {
 	StreamStatus *pb.StreamStatus
 	// Items is the job's progress in units that users know: files, invocations or records.
 	Items ItemProgress
-	// RetryingError is the error of a batch that is being retried, if any.
-	RetryingError string
+	// RetriedBatchError is the error of a batch that is being retried, if any.
+	RetriedBatchError string
 }
 
 // unknownTimeLeft is the value of JobStats.TimeLeft if there is no estimate.
@@ -65,7 +65,7 @@ func ComputeJobStats(j *state.Job, now model.Time) JobStats {
 
 	stages := j.Stages[1:] // stage 0 plans the job
 	for i, stage := range stages {
-		totals := stage.AllRoundTotals()
+		totals := stage.CumulativeTotals()
 		if !j.Plan.Stages[i].Commits {
 			s.FinishedBatches += totals.BatchCount
 		}
@@ -82,7 +82,7 @@ func ComputeJobStats(j *state.Job, now model.Time) JobStats {
 	s.Counters.BytesOut = last.Counters.GetBytesOut()
 	s.Counters.FilesOut = last.Counters.GetFilesOut()
 	for _, stage := range j.ScanStages() {
-		totals := stage.AllRoundTotals()
+		totals := stage.CumulativeTotals()
 		s.Counters.RecordsIn += totals.Counters.GetRecordsIn()
 		s.Counters.BytesIn += totals.Counters.GetBytesIn()
 		s.MeanBatchTime += totals.TotalBatchTime
@@ -99,9 +99,9 @@ func ComputeJobStats(j *state.Job, now model.Time) JobStats {
 	return s
 }
 
-// AddRunningProgress adds the work of running batches to the job's progress. The argument positions is how many
+// AddRunningBatchProgress adds the work of running batches to the job's progress. The argument positions is how many
 // positions of the stage these batches have processed.
-func (s *JobStats) AddRunningProgress(j *state.Job, stage int, positions float64) {
+func (s *JobStats) AddRunningBatchProgress(j *state.Job, stage int, positions float64) {
 	if positions <= 0 {
 		return
 	}
@@ -140,11 +140,11 @@ func estimateTimeLeft(j *state.Job, s *JobStats) model.Duration {
 			workLeft = min(workLeft, float64(*limit-produced)/float64(produced))
 		}
 	}
-	return s.EstimateTimeForWork(workLeft)
+	return s.ExtrapolateRunTime(workLeft)
 }
 
-// EstimateTimeForWork estimates how long further work will take. The argument is the amount of that work, as a multiple
+// ExtrapolateRunTime estimates how long further work will take. The argument is the amount of that work, as a multiple
 // of the work done so far.
-func (s *JobStats) EstimateTimeForWork(multiple float64) model.Duration {
+func (s *JobStats) ExtrapolateRunTime(multiple float64) model.Duration {
 	return model.Duration(float64(max(s.Elapsed-s.PausedTime, 0)) * multiple)
 }

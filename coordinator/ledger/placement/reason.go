@@ -72,11 +72,11 @@ const (
 	NumReasonKinds
 )
 
-// phrase is a predicate about one worker, and about several. A %s stands for the reason's Detail.
-type phrase struct{ one, many string }
+// singularPluralPhrase is a predicate about one worker, and about several. A %s stands for the reason's Detail.
+type singularPluralPhrase struct{ one, many string }
 
 // workerPhrases has the phrase for each kind of reason that applies to workers.
-var workerPhrases = [NumReasonKinds]phrase{
+var workerPhrases = [NumReasonKinds]singularPluralPhrase{
 	LacksLabel:     {"lacks the label `%s`", "lack the label `%s`"},
 	LacksProcessor: {"lacks the processor `%s`", "lack the processor `%s`"},
 	LacksGPUs:      {"lacks the %s that the stage needs", "lack the %s that the stage needs"},

@@ -20,18 +20,18 @@ type JobView struct {
 	SlowLeases []LeaseView
 	// RunningPrograms has the latest status of the running programs.
 	RunningPrograms []*pb.RunningProgram
-	// SlowReasons say why the job is slower than it could be.
-	SlowReasons []*pb.SlowReason
-	// FixedCosts lists the open stages whose batches are enlarged because of a fixed cost.
-	FixedCosts []FixedCost
+	// SlownessReasons say why the job is slower than it could be.
+	SlownessReasons []*pb.SlowReason
+	// FixedBatchCosts lists the open stages whose batches are enlarged because of a fixed cost.
+	FixedBatchCosts []FixedBatchCost
 	// ExpiresAt is when an ended job is forgotten; 0 before it has ended.
 	ExpiresAt model.Time
 	// ClockSkew is added to the ledger's times to get wall-clock times.
 	ClockSkew model.Duration
 }
 
-// FixedCost is the time that each batch of a stage takes regardless of its size.
-type FixedCost struct {
+// FixedBatchCost is the time that each batch of a stage takes regardless of its size.
+type FixedBatchCost struct {
 	Stage    int
 	PerBatch model.Duration
 }
@@ -50,8 +50,8 @@ type LeaseView struct {
 	// IsQueued means that the lease is queued at its worker, and has no slot yet.
 	IsQueued bool
 	Progress *workpb.Progress // nil before the first report
-	// SlowRecord names the record that a slow call is processing. It is empty if no call is slow.
-	SlowRecord string
+	// SlowCallRecordName names the record that a slow call is processing. It is empty if no call is slow.
+	SlowCallRecordName string
 }
 
 // IneligibleWorker is a worker that can't run a stage, and why.
@@ -69,8 +69,8 @@ type WorkerView struct {
 	Session     pb.SessionState
 	// RunningLeases counts the worker's leases that have a slot, and QueuedLeases those that wait for one.
 	RunningLeases, QueuedLeases int
-	// ExcludedJobCount is the number of jobs from which the worker's host is excluded.
-	ExcludedJobCount int
+	// JobsExcludingHostCount is the number of jobs from which the worker's host is excluded.
+	JobsExcludingHostCount int
 	// DiedAt is when the leader found the worker dead; 0 in any other state.
 	DiedAt model.Time
 }
@@ -102,7 +102,7 @@ func NewWorkerView(w *workers.Worker, now model.Time) WorkerView {
 	case pb.WorkerState_WORKER_STATE_CORDONED:
 		v.StateReason = "an operator cordoned it: it gets no new batches"
 	case pb.WorkerState_WORKER_STATE_SUSPECTED, pb.WorkerState_WORKER_STATE_DISCONNECTED:
-		v.StateReason = w.LivenessReason(now)
+		v.StateReason = w.ReasonSuspectedOrDisconnected(now)
 	case pb.WorkerState_WORKER_STATE_READY:
 		if w.IsDiskFull {
 			v.State = pb.WorkerState_WORKER_STATE_DISK_PRESSURE

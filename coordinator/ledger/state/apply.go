@@ -52,12 +52,12 @@ func (s *State) applyFact(f Fact) error {
 	case *facts.JobAdded:
 		return s.applyJobAdded(f)
 	case *facts.KeysDropped:
-		s.applyKeysDropped(f)
+		s.applySubmissionKeysDropped(f)
 	case *facts.LivenessSet:
 		s.LeaderLiveness = LeaderLiveness{HasStandby: f.HasStandby, LacksWorkers: f.LacksWorkers}
 	case *facts.ClockSkewSet:
 		s.ClockSkew = model.Duration(f.Skew)
-		s.SkewMeasuredAt = model.Time(f.At)
+		s.ClockSkewMeasuredAt = model.Time(f.At)
 	default:
 		return s.applyJobFact(f)
 	}
@@ -68,10 +68,10 @@ func (s *State) applyTermBegan(term model.Term) error {
 	if last := s.CurrentTerm(); term <= last {
 		return fmt.Errorf("term %d begins after term %d", term, last)
 	}
-	if len(s.Terms) == maxRetainedTerms {
-		s.Terms = slices.Delete(s.Terms, 0, 1)
+	if len(s.LeaderTerms) == maxRetainedTerms {
+		s.LeaderTerms = slices.Delete(s.LeaderTerms, 0, 1)
 	}
-	s.Terms = append(s.Terms, TermStart{Number: term, FactsBefore: s.FactCount})
+	s.LeaderTerms = append(s.LeaderTerms, TermStart{Number: term, FactsBefore: s.FactCount})
 	return nil
 }
 
@@ -117,7 +117,7 @@ func (s *State) applyJobFact(f Fact) error {
 		return s.updateJob(f.Job, (*Job).dropDeadLetters)
 	case *facts.JobReopened:
 		return s.updateJob(f.Job, func(job *Job) error {
-			job.RequiredFacts = s.FactCount
+			job.FactCountAtLastReset = s.FactCount
 			return job.applyJobReopened(f)
 		})
 	case *facts.JobProgressDropped:
@@ -125,13 +125,13 @@ func (s *State) applyJobFact(f Fact) error {
 	case *facts.JobRestarted:
 		return s.updateLiveJob(f.Job, func(job *Job) error { return job.applyJobRestarted(f, s.FactCount+1) })
 	case *facts.OutputsPacked:
-		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.applyOutputsPacked(f) })
+		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.applyInlineOutputsStored(f) })
 	case *facts.ResultRead:
 		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.applyResultRead(f) })
 	case *facts.HasReadersSet:
 		return s.updateJob(f.Job, func(job *Job) error {
-			job.HasReaders = f.HasReaders
-			job.ReadersChangedAt = model.Time(f.At)
+			job.HasReadingClients = f.HasReadingClients
+			job.ReadingClientsChangedAt = model.Time(f.At)
 			return nil
 		})
 	case *facts.JobForgotten:
@@ -178,7 +178,7 @@ func (s *State) applyJobAdded(f *facts.JobAdded) error {
 	if f.Settings == nil {
 		return errors.New("a job without settings")
 	}
-	if f.Key != "" && s.keysByID[submissionKeyID{f.Settings.User, f.Key}] != nil {
+	if f.Key != "" && s.submissionKeysByID[submissionKeyID{f.Settings.User, f.Key}] != nil {
 		return fmt.Errorf("a job with the key %q, which is taken", f.Key)
 	}
 
@@ -200,11 +200,11 @@ func (s *State) applyJobAdded(f *facts.JobAdded) error {
 
 	if f.Key != "" {
 		key := &SubmissionKey{
-			Name: f.Key, User: job.Settings.User, Job: job.ID, IsTemporary: f.IsTemporaryKey,
+			Name: f.Key, User: job.Settings.User, Job: job.ID, IsClientGenerated: f.IsTemporaryKey,
 			RequestID: f.Settings.RequestId, RequestHash: f.Settings.RequestHash,
 		}
 		s.SubmissionKeys = append(s.SubmissionKeys, key)
-		s.keysByID[submissionKeyID{key.User, key.Name}] = key
+		s.submissionKeysByID[submissionKeyID{key.User, key.Name}] = key
 	}
 	return nil
 }
@@ -217,8 +217,8 @@ func (s *State) applyJobForgotten(job *Job, at model.Time) error {
 	// The submission key outlives the job, so it must be able to answer a repeated submission by itself.
 	if key := s.SubmissionKey(job.Settings.User, job.SubmissionKey); key != nil {
 		key.JobForgottenAt = at
-		key.JobSucceeded = job.PublicState() == pb.JobState_JOB_STATE_DONE
-		if !key.IsTemporary {
+		key.JobSucceeded = job.ClientVisibleState() == pb.JobState_JOB_STATE_DONE
+		if !key.IsClientGenerated {
 			key.JobIdentity = job.Settings.Identity
 		}
 	}
@@ -229,11 +229,11 @@ func (s *State) applyJobForgotten(job *Job, at model.Time) error {
 	return nil
 }
 
-func (s *State) applyKeysDropped(f *facts.KeysDropped) {
+func (s *State) applySubmissionKeysDropped(f *facts.KeysDropped) {
 	s.SubmissionKeys = slices.DeleteFunc(s.SubmissionKeys, func(k *SubmissionKey) bool {
 		_, dropped := slices.BinarySearch(f.Jobs, uint64(k.Job))
 		if dropped {
-			delete(s.keysByID, submissionKeyID{k.User, k.Name})
+			delete(s.submissionKeysByID, submissionKeyID{k.User, k.Name})
 		}
 		return dropped
 	})

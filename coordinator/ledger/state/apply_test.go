@@ -8,7 +8,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestApply_EndedJobDropsCutPoints(t *testing.T) {
+func TestApply_EndedJobDropsFileSplitOffsetsFromPlan(t *testing.T) {
 	const cuts = 100_000
 	file := &workpb.Fragment{Path: "/a", Extent: cuts + 1}
 	for at := range int64(cuts) {

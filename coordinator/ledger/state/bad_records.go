@@ -25,7 +25,7 @@ func (job *Job) HasBadRecords() bool { return job.BadRecordCount() > 0 }
 func (job *Job) BadRecordCount() (n int64) {
 	for _, stage := range job.Stages {
 		if stage != nil {
-			n += stage.AllRoundTotals().Counters.GetRecordsSkipped()
+			n += stage.CumulativeTotals().Counters.GetRecordsSkipped()
 		}
 	}
 	return n
@@ -59,15 +59,15 @@ func (job *Job) isWithinBadRecordLimit() bool {
 
 // mayDeadLetter reports whether an unfinished stage may still dead-letter records, which the user could then retry.
 func (job *Job) mayDeadLetter() bool {
-	scansLater := func(_ int, s *workpb.StagePlan) bool { return model.HasRecordPositions(s) || s.Replans }
-	allowsBad := !job.BadRecordLimit().None() || job.ExemptsFailedInvocations() || job.Plan.GetBookmark().GetFailedBefore() > 0
+	scansLater := func(_ int, s *workpb.StagePlan) bool { return model.PositionsIdentifyRecords(s) || s.Replans }
+	allowsBad := !job.BadRecordLimit().None() || job.ContinuesAfterFailedInvocations() || job.Plan.GetBookmark().GetFailedBefore() > 0
 	return allowsBad && !job.IsResultConsumedOnRead() && job.anyIncompleteStage(scansLater)
 }
 
-// ExemptsFailedInvocations reports whether the job may dead-letter any number of failed program invocations, although
+// ContinuesAfterFailedInvocations reports whether the job may dead-letter any number of failed program invocations, although
 // it allows no other bad records. This is the case if a stage runs a program (see workpb.Invocations), and the user has
 // set no limit on bad records.
-func (job *Job) ExemptsFailedInvocations() bool {
+func (job *Job) ContinuesAfterFailedInvocations() bool {
 	hasInvocations := func(s *workpb.StagePlan) bool { return s.Invocations != nil }
 	hasNoLimit := job.BadRecordLimit().None() && job.Settings.Limits.GetMaxBad() == nil
 	return hasNoLimit && slices.ContainsFunc(job.Plan.GetStages(), hasInvocations)
@@ -85,12 +85,12 @@ func (job *Job) dropDeadLetters() error {
 	job.DeadLetters = Stage{PositionCount: n, DonePrefixEnd: n}
 	job.FailedRecordDeadLetters = batching.PositionSet{}
 	job.RetriedDeadLetters = batching.PositionSet{}
-	job.SuspendedRetry = nil
+	job.FailedRetryProgress = nil
 
 	if job.Phase.HasEnded() && !job.IsResumable && job.Plan != nil {
 		for i, stage := range job.Stages {
 			stage.DeadLetteredRanges = batching.PositionSet{}
-			stage.PastRoundTotals.DeadLetterCounters = nil
+			stage.PastIterationRoundTotals.DeadLetterCounters = nil
 			if !job.KeepsOutputsForClient(i) || job.Phase != PhaseDone {
 				stage.dropOutputs()
 			}

@@ -26,9 +26,9 @@ import (
 // earlier runs with the same bookmark.
 func (job *Job) IsIncremental() bool { return job.Settings.Identity.GetIncremental() }
 
-// IsRetainedForBookmark reports whether an incremental job must not expire, because it has dead-lettered records. Later
+// RetainsIncrementalDeadLetters reports whether an incremental job must not expire, because it has dead-lettered records. Later
 // runs with the same bookmark won't read these records again, so only this job has them.
-func (job *Job) IsRetainedForBookmark() bool {
+func (job *Job) RetainsIncrementalDeadLetters() bool {
 	hasRecords := job.CanRetryDeadLetters() || job.hasExportableDeadLetters()
 	return job.IsIncremental() && job.Phase == PhaseDone && hasRecords && job.SupersededBy == 0
 }
@@ -38,20 +38,20 @@ func (job *Job) hasExportableDeadLetters() bool {
 	return job.HasBadRecords() && !job.WereDeadLettersDropped() && !job.IsResultConsumedOnRead()
 }
 
-// BookmarkOmissions describes the records that an incremental job has dead-lettered, for its bookmark. It returns nil
+// OmittedRecordsForBookmark describes the records that an incremental job has dead-lettered, for its bookmark. It returns nil
 // if there are none, or if the job isn't kept for them.
-func (job *Job) BookmarkOmissions() *workpb.OmittedRecords {
+func (job *Job) OmittedRecordsForBookmark() *workpb.OmittedRecords {
 	if !job.IsIncremental() {
 		return nil
 	}
 
-	omitted := &workpb.OmittedRecords{FailedItemBounds: job.failedItemBounds(), WithinLimit: job.isWithinBadRecordLimit()}
+	omitted := &workpb.OmittedRecords{FailedItemBounds: job.failedItemRangeBounds(), WithinLimit: job.isWithinBadRecordLimit()}
 	switch first := job.Stages[1]; {
 	case len(omitted.FailedItemBounds) > 0:
 		omitted.AllItemsFailed = first.DeadLetteredRanges.PositionCount == first.PositionCount
 		omitted.HasUnretriable = job.hasNonItemDeadLetters()
 	case job.CanRetryDeadLetters():
-		omitted.OnlyTotals = job.DeadLetteredOnlyTotals()
+		omitted.OnlyTotals = job.DeadLetteredOnlyAggregates()
 		omitted.HasUnretriable = !omitted.OnlyTotals && !job.canRetryIncrementally()
 	case job.hasExportableDeadLetters():
 		omitted.HasUnretriable = true
@@ -83,17 +83,17 @@ func (job *Job) hasDeadLetteredItems() bool {
 	return job.Plan.GetBookmark().GetHasItems() && len(job.Stages) > 1 && job.Stages[1].hasDeadLetteredRanges()
 }
 
-// failedItemBounds returns the start and the end of each range of failed items, as OmittedRecords.FailedItemBounds
+// failedItemRangeBounds returns the start and the end of each range of failed items, as OmittedRecords.FailedItemBounds
 // lists them. It returns nil if a later stage also has dead letters that a retry can recover. A retry always runs all
 // dead letters, so the items must then be left to the retry, rather than to the next run.
-func (job *Job) failedItemBounds() (bounds []int64) {
+func (job *Job) failedItemRangeBounds() (bounds []int64) {
 	if !job.hasDeadLetteredItems() {
 		return nil
 	}
 
 	if job.CanRetryDeadLetters() && job.canRetryIncrementally() {
 		for n := 2; n < len(job.Stages); n++ {
-			if job.Stages[n].hasDeadLetteredRanges() && !job.stageReadsBookmarkTotals(n) {
+			if job.Stages[n].hasDeadLetteredRanges() && !job.stageReadsBookmarkAggregates(n) {
 				return nil
 			}
 		}
@@ -114,8 +114,8 @@ func (job *Job) hasNonItemDeadLetters() bool {
 	failedItems := job.Stages[1].DeadLetterCounters.GetRecordsSkipped()
 	var badRecords int64
 	for n := 1; n < len(job.Stages); n++ {
-		if !job.stageReadsBookmarkTotals(n) {
-			badRecords += job.Stages[n].AllRoundTotals().Counters.GetRecordsSkipped()
+		if !job.stageReadsBookmarkAggregates(n) {
+			badRecords += job.Stages[n].CumulativeTotals().Counters.GetRecordsSkipped()
 		}
 	}
 	return badRecords > failedItems && job.hasExportableDeadLetters()
@@ -126,7 +126,7 @@ func (job *Job) hasNonItemDeadLetters() bool {
 func (job *Job) reranFailedItemsOf(earlier *Job) bool {
 	bookmark := job.Plan.GetBookmark()
 	isNextRun := bookmark.GetTakesFailed() && bookmark.GetMarker().GetId() == earlier.Plan.GetBookmark().GetMarker().GetId()
-	return isNextRun && earlier.Phase == PhaseDone && len(earlier.failedItemBounds()) > 0 && !earlier.hasNonItemDeadLetters()
+	return isNextRun && earlier.Phase == PhaseDone && len(earlier.failedItemRangeBounds()) > 0 && !earlier.hasNonItemDeadLetters()
 }
 
 // fragmentsStartingAt returns the indexes of the first stage's fragments that begin at the given positions, which
@@ -176,9 +176,9 @@ func (s *State) JobsUsingBookmark(settings *facts.JobSettings) iter.Seq[*Job] {
 	}
 }
 
-// FindJobToContinue returns an earlier, unfinished job that should be retried before a new job runs, or nil if there is
+// FindResumableJobForBookmark returns an earlier, unfinished job that should be retried before a new job runs, or nil if there is
 // none. The argument holds the new job's settings. Both jobs use the same bookmark.
-func (s *State) FindJobToContinue(settings *facts.JobSettings) *Job {
+func (s *State) FindResumableJobForBookmark(settings *facts.JobSettings) *Job {
 	for job := range s.JobsUsingBookmark(settings) {
 		hasProgress := job.IsResumable && job.HasReusableProgress() && !job.AwaitsUploads
 		if hasProgress && job.SupersededBy == 0 && jobspec.Continues(job.Settings.Identity, settings.Identity) {
@@ -199,16 +199,16 @@ func (job *Job) stageChangesBookmark(index int) bool {
 	return slices.Contains(job.Plan.Bookmark.GetChangeStages(), uint32(index))
 }
 
-// stageReadsBookmarkTotals reports whether a stage comes after the stages that update the bookmark's totals. Such a
+// stageReadsBookmarkAggregates reports whether a stage comes after the stages that update the bookmark's totals. Such a
 // stage gets all totals in every run, not only the new rows.
-func (job *Job) stageReadsBookmarkTotals(index int) bool {
+func (job *Job) stageReadsBookmarkAggregates(index int) bool {
 	bookmark := job.Plan.Bookmark
 	isThisOrLater := func(n uint32) bool { return int(n) >= index }
 	return bookmark.GetReplacesResult() && !slices.ContainsFunc(bookmark.ChangeStages, isThisOrLater)
 }
 
-// DeadLetteredOnlyTotals reports whether the records that a done job has dead-lettered are rows of the bookmark's
+// DeadLetteredOnlyAggregates reports whether the records that a done job has dead-lettered are rows of the bookmark's
 // totals, rather than input records.
-func (job *Job) DeadLetteredOnlyTotals() bool {
-	return job.stageReadsBookmarkTotals(job.firstRetryStage(job.Stages))
+func (job *Job) DeadLetteredOnlyAggregates() bool {
+	return job.stageReadsBookmarkAggregates(job.firstRetryStage(job.Stages))
 }

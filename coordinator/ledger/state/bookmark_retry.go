@@ -16,19 +16,19 @@ func (job *Job) IsRetryingIncrementally() bool {
 	return job.IsIncremental() && job.ProgressBeforeRetry != nil
 }
 
-// NeedsRebuild reports whether the job's output can be completed only by building it again. This is the case if
+// NeedsFullOutputRebuild reports whether the job's output can be completed only by building it again. This is the case if
 // the job has dead-lettered records, and neither a retry nor a later run can add their rows.
-func (job *Job) NeedsRebuild() bool {
-	return job.IsRetainedForBookmark() && job.CanRetryDeadLetters() && !job.canRetryIncrementally() && !job.DeadLetteredOnlyTotals()
+func (job *Job) NeedsFullOutputRebuild() bool {
+	return job.RetainsIncrementalDeadLetters() && job.CanRetryDeadLetters() && !job.canRetryIncrementally() && !job.DeadLetteredOnlyAggregates()
 }
 
 // canRetryIncrementally reports whether a retry of this done job can add the rows of its dead-lettered records.
 func (job *Job) canRetryIncrementally() bool {
 	retryStart := job.firstRetryStage(job.Stages)
 	for n := 1; n < len(job.Stages); n++ {
-		rerunsDeadLetters := job.rerunsOnlyDeadLettered(n, retryStart)
-		isReplanned := job.Plan.Original != nil && n > job.firstDynamicStage()
-		losesRecords := job.Stages[n].hasDeadLetteredRanges() && !rerunsDeadLetters && !job.stageReadsBookmarkTotals(n)
+		rerunsDeadLetters := job.rerunsOnlyDeadLetteredRanges(n, retryStart)
+		isReplanned := job.Plan.Original != nil && n > job.firstReplanOrLoopStage()
+		losesRecords := job.Stages[n].hasDeadLetteredRanges() && !rerunsDeadLetters && !job.stageReadsBookmarkAggregates(n)
 		rereadsAll := rerunsDeadLetters && isReplanned
 		endsRound := model.RepeatStep(job.StagePlan(n)) != nil
 		if losesRecords || rereadsAll || endsRound {
@@ -39,14 +39,14 @@ func (job *Job) canRetryIncrementally() bool {
 	if retryStart == 1 {
 		return true
 	}
-	return job.allInputFlowsThrough(retryStart) && !job.stageReadsBookmarkTotals(retryStart)
+	return job.allInputFlowsThrough(retryStart) && !job.stageReadsBookmarkAggregates(retryStart)
 }
 
-// rerunsOnlyDeadLettered reports whether a retry of an incremental job runs only the ranges of a stage that were
+// rerunsOnlyDeadLetteredRanges reports whether a retry of an incremental job runs only the ranges of a stage that were
 // dead-lettered, instead of the whole stage. retryStart is the result of firstRetryStage.
-func (job *Job) rerunsOnlyDeadLettered(index, retryStart int) bool {
+func (job *Job) rerunsOnlyDeadLetteredRanges(index, retryStart int) bool {
 	if job.IsPipelineConsumer(index) && index > retryStart {
-		return job.rerunsOnlyDeadLettered(index-1, retryStart)
+		return job.rerunsOnlyDeadLetteredRanges(index-1, retryStart)
 	}
 	if retryStart > 1 {
 		// An earlier stage that changes the bookmark also counts, so that its old changes are not committed a
@@ -65,7 +65,7 @@ func (job *Job) allInputFlowsThrough(index int) bool {
 	bypasses := make([]bool, len(job.Stages)) // by stage: source records can reach it without passing the given stage
 	for n := 1; n < len(job.Stages); n++ {
 		hasInput := scansJobSource(job.StagePlan(n)) || job.stageReadsAny(n, func(from int) bool { return bypasses[from] })
-		bypasses[n] = hasInput && !job.rerunsOnlyDeadLettered(n, index)
+		bypasses[n] = hasInput && !job.rerunsOnlyDeadLetteredRanges(n, index)
 		if bypasses[n] && n > index {
 			return false
 		}
@@ -89,5 +89,5 @@ func (stage *Stage) copyForIncrementalRetry() *Stage {
 	for _, x := range succeeded.List {
 		bare.DoneRanges.Insert(x.From, x.To, nil)
 	}
-	return bare.withDeadLettersUndone(omitOutputs)
+	return bare.copyForDeadLetterRetry(omitOutputs)
 }

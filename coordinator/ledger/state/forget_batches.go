@@ -6,15 +6,15 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// ForgetBatches ends a job permanently, and forgets its finished batches. The job's dead letters stay. ForgetBatches is
+// EndAndDiscardProgress ends a job permanently, and forgets its finished batches. The job's dead letters stay. EndAndDiscardProgress is
 // not a logged fact, so such a job may appear only in the last snapshot of a stopped coordinator.
-func (job *Job) ForgetBatches(keepsResult bool) {
+func (job *Job) EndAndDiscardProgress(keepsResult bool) {
 	job.IsResumable = false
 	if !job.Phase.HasEnded() {
 		job.markEnded(PhaseCancelled, job.RunStartedAt(), &facts.JobFailure{Class: model.ClassCancelled, Reason: "interrupted"})
 	}
 	job.ProgressBeforeRetry = nil
-	job.SuspendedRetry = nil
+	job.FailedRetryProgress = nil
 
 	// If all dead letters have been retried, drop them, because their error messages may contain the values of
 	// variables.
@@ -26,7 +26,7 @@ func (job *Job) ForgetBatches(keepsResult bool) {
 
 	for i, stage := range job.Stages {
 		stage.DeadLetteredRanges = batching.PositionSet{}
-		stage.PastRoundTotals.DeadLetterCounters = nil
+		stage.PastIterationRoundTotals.DeadLetterCounters = nil
 		if !job.KeepsOutputsForClient(i) || !keepsResult {
 			stage.dropOutputs()
 		}

@@ -12,18 +12,18 @@ import (
 // reads its input from the stage Before, and leaves its result in the stage After.
 //
 // All rounds of an iteration run the same stages of the plan, so neither the plan nor the state grows. As a
-// result, the same range stands for different work in each round. Each round therefore raises Job.RequiredFacts, which
+// result, the same range stands for different work in each round. Each round therefore raises Job.FactCountAtLastReset, which
 // voids the leases of earlier rounds.
 
-// CurrentRound returns the number of an iteration's current round, from 1. It counts the batches of the iteration's
+// CurrentIterationRound returns the number of an iteration's current round, from 1. It counts the batches of the iteration's
 // last stage, which runs exactly one batch per round.
-func (job *Job) CurrentRound(step *workpb.RepeatStep) uint32 {
-	return uint32(job.Stages[step.Last].PastRoundTotals.BatchCount) + 1
+func (job *Job) CurrentIterationRound(step *workpb.RepeatStep) uint32 {
+	return uint32(job.Stages[step.Last].PastIterationRoundTotals.BatchCount) + 1
 }
 
-// startNextRound starts the next round of an iteration. The finished round's result becomes the new round's input, and
+// startNextIterationRound starts the next round of an iteration. The finished round's result becomes the new round's input, and
 // the round's stages are reset.
-func (job *Job) startNextRound(step *workpb.RepeatStep, requiredFacts uint64) {
+func (job *Job) startNextIterationRound(step *workpb.RepeatStep, requiredFacts uint64) {
 	old := job.Stages
 	input := old[step.Before]
 	result := old[step.After]
@@ -38,11 +38,11 @@ func (job *Job) startNextRound(step *workpb.RepeatStep, requiredFacts uint64) {
 	input.OutputsDropped = false
 
 	job.Stages = slices.Clone(old[:step.First])
-	job.RequiredFacts = requiredFacts
+	job.FactCountAtLastReset = requiredFacts
 	job.addMissingStages()
 	for n := step.First; n <= step.Last; n++ {
 		stage := job.Stages[n]
-		stage.PastRoundTotals = old[n].AllRoundTotals()
+		stage.PastIterationRoundTotals = old[n].CumulativeTotals()
 		stage.DeadLetterPositions = old[n].DeadLetterPositions
 		stage.MaxBatchPositions = old[n].MaxBatchPositions
 		if n != step.After {
@@ -59,9 +59,9 @@ type StageTotals struct {
 	TotalBatchTime               model.Duration
 }
 
-// AllRoundTotals returns a stage's counts in all rounds so far. The caller must not change the counters.
-func (stage *Stage) AllRoundTotals() StageTotals {
-	past := stage.PastRoundTotals
+// CumulativeTotals returns a stage's counts in all rounds so far. The caller must not change the counters.
+func (stage *Stage) CumulativeTotals() StageTotals {
+	past := stage.PastIterationRoundTotals
 	return StageTotals{
 		Counters:           sumCounters(past.Counters, stage.Counters),
 		DeadLetterCounters: sumCounters(past.DeadLetterCounters, stage.DeadLetterCounters),
@@ -80,12 +80,12 @@ func sumCounters(past, c *pb.Counters) *pb.Counters {
 
 // hasDeadLetteredRanges reports whether the stage has dead-lettered ranges, in any round.
 func (stage *Stage) hasDeadLetteredRanges() bool {
-	return stage.DeadLetteredRanges.PositionCount > 0 || stage.PastRoundTotals.DeadLetterCounters != nil
+	return stage.DeadLetteredRanges.PositionCount > 0 || stage.PastIterationRoundTotals.DeadLetterCounters != nil
 }
 
-// markReadsOfNextRounds sets willBeRead[n] for each stage n whose outputs are needed if an iteration runs another
+// markStagesReadByLaterRounds sets willBeRead[n] for each stage n whose outputs are needed if an iteration runs another
 // round.
-func (job *Job) markReadsOfNextRounds(willBeRead []bool) {
+func (job *Job) markStagesReadByLaterRounds(willBeRead []bool) {
 	for _, s := range job.Plan.Stages {
 		step := model.RepeatStep(s)
 		if step == nil || job.Stages[step.Last].IsComplete() {
@@ -105,9 +105,9 @@ func (job *Job) markReadsOfNextRounds(willBeRead []bool) {
 	}
 }
 
-// firstDynamicStage returns the number of the first stage that replans or is part of an iteration. A retry of dead
+// firstReplanOrLoopStage returns the number of the first stage that replans or is part of an iteration. A retry of dead
 // letters can reuse only the stages before it.
-func (job *Job) firstDynamicStage() int {
+func (job *Job) firstReplanOrLoopStage() int {
 	for i, s := range job.Plan.Stages {
 		if step := model.RepeatStep(s); step != nil {
 			return int(step.Before)

@@ -54,7 +54,7 @@ func TestIteration_StateDoesNotGrowWithRounds(t *testing.T) {
 	}
 	done(3, "result")
 	done(4, "")
-	if current, _ := job.FirstIncompleteStage(); current != 5 || job.Stages[3].AllRoundTotals().BatchCount != rounds {
-		t.Errorf("the job is in stage %d after %d rounds, want 5 after %d", current, job.Stages[3].AllRoundTotals().BatchCount, rounds)
+	if current, _ := job.FirstIncompleteStage(); current != 5 || job.Stages[3].CumulativeTotals().BatchCount != rounds {
+		t.Errorf("the job is in stage %d after %d rounds, want 5 after %d", current, job.Stages[3].CumulativeTotals().BatchCount, rounds)
 	}
 }

@@ -39,13 +39,13 @@ type Job struct {
 	AwaitsUploads bool
 
 	SubmittedAt           model.Time
-	ReopenedAt            model.Time // when it was last retried; 0 for never
+	LastRetriedAt         model.Time // when it was last retried; 0 for never
 	DeadLetterRetryCount  int        // how often it was retried after it was done
 	RetryFromScratchCount int        // how often it was retried before any batch had finished
-	// TypeWideningFailure is the failure that made the job restart with wider column types, or nil.
-	TypeWideningFailure   *pb.Failure
-	LastLostShuffleServer string // the last worker whose lost outputs made the job start again; may be empty
-	ShuffleLossRestarts   uint32 // how often the job has started again after losing both copies of an output
+	// FailureRequiringWiderTypes is the failure that made the job restart with wider column types, or nil.
+	FailureRequiringWiderTypes *pb.Failure
+	LastLostShuffleServer      string // the last worker whose lost outputs made the job start again; may be empty
+	ShuffleLossRestarts        uint32 // how often the job has started again after losing both copies of an output
 	// PinnedTableSnapshots has the table snapshots that the job read before it restarted. The new plan reads the same
 	// snapshots.
 	PinnedTableSnapshots []*workpb.LakeSnapshot
@@ -54,15 +54,15 @@ type Job struct {
 	// LastBatchNumber is the highest batch number at the time the job failed, was cancelled or restarted. The next run
 	// continues from this number.
 	LastBatchNumber uint32
-	// RetriesBeforeReopen is the value of RetriedAttempts when the job was last reopened.
-	RetriesBeforeReopen int64
+	// RetriedAttemptsAtJobRetry is the value of RetriedAttempts when the job was last reopened.
+	RetriedAttemptsAtJobRetry int64
 	// TimeAwaitingRetry is the total time between each end of the job and the retry that followed.
 	TimeAwaitingRetry model.Duration
 	// PauseClock is the time that the job has spent paused.
 	PauseClock PauseClock
-	// RequiredFacts is the number of facts in the log at the job's latest retry, restart or new round. Leases with
+	// FactCountAtLastReset is the number of facts in the log at the job's latest retry, restart or new round. Leases with
 	// fewer required facts are void.
-	RequiredFacts uint64
+	FactCountAtLastReset uint64
 
 	Phase           Phase
 	IsPaused        bool
@@ -76,8 +76,8 @@ type Job struct {
 	// and each lost lease. It doesn't count the last failure of a batch or call that was given up.
 	UserVisibleRetries int64
 
-	SkippedRecordReports []*pb.Failure // workers' reports on the first unreadable records
-	FailedRecordReports  []*pb.Failure // reports on the first records that made a stage fail
+	UnreadableRecordReports []*pb.Failure // workers' reports on the first unreadable records
+	FailedRecordReports     []*pb.Failure // reports on the first records that made a stage fail
 	// DeadLetters holds the job's dead letters. It is a Stage in which each position is one dead letter.
 	DeadLetters Stage
 	// FailedRecordDeadLetters is the set of dead letters whose records made a stage fail.
@@ -89,8 +89,8 @@ type Job struct {
 	OutputCommits []*workpb.Commit
 	// ProgressBeforeRetry holds the job's earlier state while its dead letters are being retried. Otherwise it is nil.
 	ProgressBeforeRetry *SavedProgress
-	// SuspendedRetry holds the progress of a failed retry of dead letters. The next retry continues from there.
-	SuspendedRetry *SavedProgress
+	// FailedRetryProgress holds the progress of a failed retry of dead letters. The next retry continues from there.
+	FailedRetryProgress *SavedProgress
 	// SupersededBy is the ID of another job whose commit has made a retry of this job stale, or 0.
 	SupersededBy model.JobID
 
@@ -102,19 +102,19 @@ type Job struct {
 	// WorkerCrashCount counts how often a worker has crashed while it ran a batch of this job and nothing else. The
 	// count is reset when the job is retried, and when a stream writes a checkpoint.
 	WorkerCrashCount uint32
-	// HasReaders means that a client is currently reading the result, the dead letters or the logs. ReadersChangedAt is
-	// when HasReaders last changed, or 0 if it never has.
-	HasReaders       bool
-	ReadersChangedAt model.Time
+	// HasReadingClients means that a client is currently reading the result, the dead letters or the logs. ReadingClientsChangedAt is
+	// when HasReadingClients last changed, or 0 if it never has.
+	HasReadingClients       bool
+	ReadingClientsChangedAt model.Time
 
 	lastDroppedOutputs  []DroppedOutputs
 	lastConsumedOutputs []OutputSpan
 	planBytes           int64 // the estimated memory use of Plan, in bytes
 }
 
-// SpecOverflow returns a reference to the object that holds the large fields of the job's submission. It returns nil
+// LargeSpecFieldsObject returns a reference to the object that holds the large fields of the job's submission. It returns nil
 // if there is no such object, because EncodedSpec and EncodedUploads hold everything.
-func (job *Job) SpecOverflow() *workpb.OverflowObject {
+func (job *Job) LargeSpecFieldsObject() *workpb.OverflowObject {
 	o := job.Settings.SpecOverflow
 	if o == nil {
 		return nil
@@ -138,14 +138,14 @@ func (job *Job) PlanMemoryBytes() int64 { return job.planBytes }
 // setPlan replaces the job's plan. The plan may be nil. A job that can't run again keeps only the part of the plan
 // that is needed for display.
 func (job *Job) setPlan(p *workpb.Plan) {
-	// A job with failed items keeps its whole plan, from which failedItemBounds computes their indexes.
+	// A job with failed items keeps its whole plan, from which failedItemRangeBounds computes their indexes.
 	if p != nil && !job.mayStillRun() && !job.hasDeadLetteredItems() {
 		p = trimPlanForDisplay(p)
 	}
 
 	encoded := model.MustMarshal(p)
 	// The error can be ignored: the plan was just encoded, and the encoder writes each field only once.
-	listBytes, _ := rawproto.EstimateDecodedListBytes(encoded, p.ProtoReflect().Descriptor())
+	listBytes, _ := rawproto.EstimateRepeatedFieldMemory(encoded, p.ProtoReflect().Descriptor())
 	job.Plan = p
 	job.planBytes = int64(len(encoded)) + listBytes
 	if list := p.GetFileList(); list.GetLayout() != nil {
@@ -185,10 +185,10 @@ func (job *Job) ResultStageIndex() int {
 	return last
 }
 
-// DeliversUnordered reports whether a client gets a stage's outputs in the order in which they finish. This is never
+// DeliversOutputsUnordered reports whether a client gets a stage's outputs in the order in which they finish. This is never
 // the case with a LIMIT, which may discard outputs. Nor is it the case for a query, whose order may be part of its
 // answer.
-func (job *Job) DeliversUnordered(index int) bool {
+func (job *Job) DeliversOutputsUnordered(index int) bool {
 	if !job.Settings.Unordered || index == 0 || index != job.ResultStageIndex() {
 		return false
 	}
@@ -218,11 +218,11 @@ func (job *Job) LatestCheckpoint() *workpb.Output {
 }
 
 // RunStartedAt is when a job was submitted, or last reopened.
-func (job *Job) RunStartedAt() model.Time { return max(job.SubmittedAt, job.ReopenedAt) }
+func (job *Job) RunStartedAt() model.Time { return max(job.SubmittedAt, job.LastRetriedAt) }
 
-// PublicState returns the job's state as clients see it. It can differ from the phase: a job in PhaseDone has a
+// ClientVisibleState returns the job's state as clients see it. It can differ from the phase: a job in PhaseDone has a
 // result, but may be shown as partial, failed or cancelled.
-func (job *Job) PublicState() pb.JobState {
+func (job *Job) ClientVisibleState() pb.JobState {
 	switch {
 	case job.WasRetryRolledBack() && job.Failure.Class == model.ClassCancelled:
 		return pb.JobState_JOB_STATE_CANCELLED

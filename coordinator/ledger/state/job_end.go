@@ -18,7 +18,7 @@ func (job *Job) applyJobEnded(f *facts.JobEnded) error {
 	job.IsResumable = f.IsResumable
 	job.LastBatchNumber = f.LastBatchNumber
 	if f.SuspendsRetry {
-		job.SuspendedRetry = job.copyProgress()
+		job.FailedRetryProgress = job.copyProgress()
 	}
 	job.markEnded(Phase(f.Phase), model.Time(f.At), f.Failure)
 	return nil
@@ -30,7 +30,7 @@ func (job *Job) markEnded(phase Phase, at model.Time, failure *facts.JobFailure)
 		job.RetriedAttempts-- // the last failure was counted as a retry, but won't be retried
 	}
 	if failure.GetRetriesExhausted() || failure.GetClass() == model.ClassExpired {
-		job.uncountFinalFailure(model.RangeFromProto(failure.Range))
+		job.excludeFinalFailureFromRetries(model.RangeFromProto(failure.Range))
 	}
 
 	job.setPaused(false, at)
@@ -40,7 +40,7 @@ func (job *Job) markEnded(phase Phase, at model.Time, failure *facts.JobFailure)
 
 	for _, stage := range job.Stages {
 		stage.FailedRanges = batching.Spans[RangeFailure]{}
-		stage.AtMostOnceStarts = batching.Spans[*facts.RangeStarted]{}
+		stage.StartedAtMostOnceBatches = batching.Spans[*facts.RangeStarted]{}
 	}
 	if phase == PhaseDone {
 		job.recordCommit()

@@ -25,8 +25,8 @@ func (stage *Stage) insertDoneRange(from, to model.Position, out *workpb.Output)
 		stage.DonePrefixEnd = stage.DoneRanges.List[n].To
 	}
 
-	stage.tryCoalesceWithNext(i)
-	stage.tryCoalesceWithNext(i - 1)
+	stage.tryCoalesceAdjacentRanges(i)
+	stage.tryCoalesceAdjacentRanges(i - 1)
 }
 
 func (stage *Stage) addOutputToTotals(out *workpb.Output) {
@@ -44,9 +44,9 @@ func (stage *Stage) appendOutput(out *workpb.Output) (from model.Position) {
 	return from
 }
 
-// tryCoalesceWithNext joins the done ranges i and i+1 into one, if possible. The ranges must be adjacent. In addition,
+// tryCoalesceAdjacentRanges joins the done ranges i and i+1 into one, if possible. The ranges must be adjacent. In addition,
 // one of them must have no output, or both outputs must be small.
-func (stage *Stage) tryCoalesceWithNext(i int) {
+func (stage *Stage) tryCoalesceAdjacentRanges(i int) {
 	list := stage.DoneRanges.List
 	if i < 0 || i+1 >= len(list) || list[i].To != list[i+1].From {
 		return
@@ -64,7 +64,7 @@ func (stage *Stage) tryCoalesceWithNext(i int) {
 	case b == nil: // the joined range keeps a
 	case a == nil:
 		list[i].Value = b
-	case !canAppendInline(a) || !canAppendInline(b):
+	case !canAppendToInlineOutput(a) || !canAppendToInlineOutput(b):
 		return
 	default:
 		list[i].Value = &workpb.Output{
@@ -75,11 +75,11 @@ func (stage *Stage) tryCoalesceWithNext(i int) {
 			InlineData: append(a.InlineData, b.InlineData...),
 		}
 	}
-	stage.absorbNextRange(i)
+	stage.mergeWithNextDoneRange(i)
 }
 
-// absorbNextRange widens done range i to cover range i+1, and removes range i+1. Range i keeps its output.
-func (stage *Stage) absorbNextRange(i int) {
+// mergeWithNextDoneRange widens done range i to cover range i+1, and removes range i+1. Range i keeps its output.
+func (stage *Stage) mergeWithNextDoneRange(i int) {
 	list := stage.DoneRanges.List
 	to := list[i+1].To
 	stage.DoneRanges.PositionCount += to - list[i].To // cancels out the subtraction in RemoveByIndex below
@@ -150,7 +150,7 @@ func (job *Job) applyResultRead(f *facts.ResultRead) error {
 	}
 
 	if f.RetainsOutputs {
-		stage.coalesceReadOutputs(model.Position(f.Range.From), model.Position(f.Range.To))
+		stage.coalesceDeliveredOutputs(model.Position(f.Range.From), model.Position(f.Range.To))
 		return nil
 	}
 	job.ResultReadPosition = max(job.ResultReadPosition, model.Position(f.Range.To))
@@ -158,14 +158,14 @@ func (job *Job) applyResultRead(f *facts.ResultRead) error {
 	return nil
 }
 
-// coalesceReadOutputs concatenates the small outputs in [from, to), which the client has already read. It also includes
+// coalesceDeliveredOutputs concatenates the small outputs in [from, to), which the client has already read. It also includes
 // the output just before that range.
-func (stage *Stage) coalesceReadOutputs(from, to model.Position) {
+func (stage *Stage) coalesceDeliveredOutputs(from, to model.Position) {
 	stage.KeepsOutputsSeparate = false
 	done := &stage.DoneRanges
 	for i := done.FirstEndingAfter(from - 1); i+1 < len(done.List) && done.List[i+1].To <= to; {
 		countBefore := len(done.List)
-		stage.tryCoalesceWithNext(i)
+		stage.tryCoalesceAdjacentRanges(i)
 		if len(done.List) == countBefore {
 			i++
 		}
@@ -187,7 +187,7 @@ func (stage *Stage) dropOutputsUpTo(to model.Position) (outputs int64) {
 	}
 
 	for len(done.List) > 1 && done.List[1].To <= to && done.List[1].From == done.List[0].To {
-		stage.absorbNextRange(0)
+		stage.mergeWithNextDoneRange(0)
 	}
 	return outputs
 }
@@ -196,24 +196,24 @@ func (stage *Stage) dropOutputsUpTo(to model.Position) (outputs int64) {
 // that are concatenated in the ledger's state. A full inline group is moved to an object in the store.
 const MaxInlineGroupBytes = 1 << 20
 
-// canAppendInline reports whether more data may be appended to an output: the output must be inline, and smaller than
+// canAppendToInlineOutput reports whether more data may be appended to an output: the output must be inline, and smaller than
 // MaxInlineGroupBytes.
-func canAppendInline(o *workpb.Output) bool {
+func canAppendToInlineOutput(o *workpb.Output) bool {
 	return o.Object == "" && len(o.InlineData) < MaxInlineGroupBytes
 }
 
 // DeadLetterStage is the stage number under which dead letters are stored.
 const DeadLetterStage = output.LetterStage
 
-// applyOutputsPacked replaces an inline group by the object to which it was moved. It does nothing if the job no longer
+// applyInlineOutputsStored replaces an inline group by the object to which it was moved. It does nothing if the job no longer
 // has that group.
-func (job *Job) applyOutputsPacked(f *facts.OutputsPacked) error {
+func (job *Job) applyInlineOutputsStored(f *facts.OutputsPacked) error {
 	r := model.RangeFromProto(f.Range)
 	stage, err := job.stageOrDeadLetters(r)
 	if err != nil {
 		return err
 	}
-	group := stage.findInlineGroup(r)
+	group := stage.findSpanWithInlineOutput(r)
 	if group == nil {
 		return nil
 	}
@@ -226,13 +226,13 @@ func (job *Job) applyOutputsPacked(f *facts.OutputsPacked) error {
 	return nil
 }
 
-// InlineData returns a range's inline data, or nil.
-func (job *Job) InlineData(r model.Range) []byte {
+// InlineOutputData returns a range's inline data, or nil.
+func (job *Job) InlineOutputData(r model.Range) []byte {
 	stage, err := job.stageOrDeadLetters(r)
 	if err != nil {
 		return nil
 	}
-	if group := stage.findInlineGroup(r); group != nil {
+	if group := stage.findSpanWithInlineOutput(r); group != nil {
 		return group.Value.InlineData
 	}
 	return nil
@@ -246,9 +246,9 @@ func (job *Job) stageOrDeadLetters(r model.Range) (*Stage, error) {
 	return job.stageForRange(r)
 }
 
-// findInlineGroup returns the done span that holds a range's inline output, or nil. The span may be wider than the
+// findSpanWithInlineOutput returns the done span that holds a range's inline output, or nil. The span may be wider than the
 // range, because neighbouring ranges without output may have been joined to it.
-func (stage *Stage) findInlineGroup(r model.Range) *OutputSpan {
+func (stage *Stage) findSpanWithInlineOutput(r model.Range) *OutputSpan {
 	i := stage.DoneRanges.FirstEndingAfter(r.From)
 	if i == len(stage.DoneRanges.List) {
 		return nil

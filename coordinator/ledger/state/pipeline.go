@@ -40,7 +40,7 @@ func (job *Job) advancePipelineQueues(r model.Range, oldPrefixEnd model.Position
 	if job.IsPipelineProducer(r.Stage) {
 		consumer := job.Stages[r.Stage+1]
 		job.enqueueProducerOutputs(stage, consumer, oldPrefixEnd, stage.DonePrefixEnd)
-		if job.DeliversUnordered(job.LastPipelineStage(r.Stage)) { // the output need not wait for earlier ones
+		if job.DeliversOutputsUnordered(job.LastPipelineStage(r.Stage)) { // the output need not wait for earlier ones
 			job.enqueueProducerOutputs(stage, consumer, r.From, r.To)
 		}
 	}
@@ -53,7 +53,7 @@ func (job *Job) enqueueProducerOutputs(producer, consumer *Stage, from, to model
 	end := producer.DoneRanges.FirstEndingAfter(to)
 	for i := first; i < end; i++ {
 		done := &producer.DoneRanges.List[i]
-		if records := CappedOutputRecords(done.Value); records > 0 {
+		if records := OverflowSafeOutputRecords(done.Value); records > 0 {
 			consumer.InputQueue.Insert(consumer.PositionCount, consumer.PositionCount+records, done.Value)
 			consumer.PositionCount += records
 		} else {
@@ -65,7 +65,7 @@ func (job *Job) enqueueProducerOutputs(producer, consumer *Stage, from, to model
 
 	// The producer's ranges have no outputs now, so they can be joined. Go backwards, because joining shifts the list.
 	for i := end; i >= first; i-- {
-		producer.tryCoalesceWithNext(i - 1)
+		producer.tryCoalesceAdjacentRanges(i - 1)
 	}
 	consumer.LeaseHighWater = consumer.PositionCount
 }
@@ -90,11 +90,11 @@ func (stage *Stage) QueuedRecords() model.Position {
 	return min(stage.PositionCount-stage.DonePrefixEnd, stage.InputQueue.PositionCount)
 }
 
-// LastConsumedOutputs returns the outputs that the job's latest RangeDone fact has dropped from a pipeline. During a
+// LastConsumedPipelineOutputs returns the outputs that the job's latest RangeDone fact has dropped from a pipeline. During a
 // retry of dead letters, it leaves out the outputs that the job would need again if the retry failed.
-func (job *Job) LastConsumedOutputs() []OutputSpan {
+func (job *Job) LastConsumedPipelineOutputs() []OutputSpan {
 	return slices.DeleteFunc(slices.Clone(job.lastConsumedOutputs), func(x OutputSpan) bool {
-		return isObjectQueued(job.ProgressBeforeRetry.stagesOrNil(), x.Value.GetObject())
+		return isObjectInStageInputQueue(job.ProgressBeforeRetry.stagesOrNil(), x.Value.GetObject())
 	})
 }
 
@@ -129,9 +129,9 @@ func (job *Job) ExpectedPositionCount(index int) float64 {
 	return produced * job.ExpectedPositionCount(index-1) / float64(max(producer.DoneRanges.PositionCount, 1))
 }
 
-// RetryAppendsToPipeline reports whether a retry of dead letters would append records to the end of a pipeline's queue.
+// RetryReordersPipelineRecords reports whether a retry of dead letters would append records to the end of a pipeline's queue.
 // The consumer would then get these records out of their original order.
-func (job *Job) RetryAppendsToPipeline() bool {
+func (job *Job) RetryReordersPipelineRecords() bool {
 	for n, stage := range job.Stages {
 		if job.IsPipelineProducer(n) && stage.hasDeadLetteredRanges() {
 			return true
@@ -140,8 +140,8 @@ func (job *Job) RetryAppendsToPipeline() bool {
 	return false
 }
 
-// isObjectQueued reports whether an object is in the queue of any of the given stages.
-func isObjectQueued(stages []*Stage, object string) bool {
+// isObjectInStageInputQueue reports whether an object is in the queue of any of the given stages.
+func isObjectInStageInputQueue(stages []*Stage, object string) bool {
 	isObject := func(x OutputSpan) bool { return x.Value.GetObject() == object }
 	isQueuedIn := func(stage *Stage) bool { return slices.ContainsFunc(stage.InputQueue.List, isObject) }
 	return object != "" && slices.ContainsFunc(stages, isQueuedIn)

@@ -11,9 +11,9 @@ import (
 // A range is a run of consecutive positions in one stage, and every lease and outcome refers to one. Outcomes can
 // arrive late or twice, so the ledger uses this file to check that a range still needs its result before logging it.
 
-// ObsoleteReason returns why the ledger can no longer accept a result for a range, or "" if it still can. The answer
+// ReasonResultIsObsolete returns why the ledger can no longer accept a result for a range, or "" if it still can. The answer
 // is the same for all leases of the given kind.
-func (s *State) ObsoleteReason(kind model.LeaseKind, r model.Range) string {
+func (s *State) ReasonResultIsObsolete(kind model.LeaseKind, r model.Range) string {
 	job := s.jobsByID[r.Job]
 	if job == nil || job.Phase.HasEnded() {
 		return "the job has ended"
@@ -28,7 +28,7 @@ func (s *State) ObsoleteReason(kind model.LeaseKind, r model.Range) string {
 		return "it is none of that kind"
 	case kind == model.KindMerge && !job.mayMergeOutputs(r.Stage):
 		return "it is no longer needed"
-	case kind == model.KindMerge && (!stage.alignsWithDoneRanges(r.From, r.To) || stage.isMerged(r.From, r.To)):
+	case kind == model.KindMerge && (!stage.alignsWithDoneRanges(r.From, r.To) || stage.areOutputsAlreadyMerged(r.From, r.To)):
 		return "its inputs were merged already"
 	case kind != model.KindMerge && !stage.IsComplete() && !job.IsStageOpen(r.Stage):
 		return "what it has read is not complete"
@@ -44,8 +44,8 @@ func (job *Job) stageAcceptsLeaseKind(index int, kind model.LeaseKind) bool {
 	switch {
 	case index == 0 || kind == model.KindPlan:
 		return index == 0 && kind == model.KindPlan
-	case model.IsBadRecordSearch(kind):
-		return model.HasRecordPositions(job.StagePlan(index))
+	case model.IsBisectOrDeadLetterLease(kind):
+		return model.PositionsIdentifyRecords(job.StagePlan(index))
 	}
 	return kind == model.KindProcess || kind == model.KindMerge
 }
@@ -81,9 +81,9 @@ func (stage *Stage) alignsWithDoneRanges(from, to model.Position) bool {
 	return last < len(done) && done[first].From == from && done[last].To == to
 }
 
-// isMerged reports whether [from, to) is already a single done range, so that there is nothing to merge. Keyed
+// areOutputsAlreadyMerged reports whether [from, to) is already a single done range, so that there is nothing to merge. Keyed
 // outputs that were only concatenated still need a merge, because each of them is sorted separately.
-func (stage *Stage) isMerged(from, to model.Position) bool {
+func (stage *Stage) areOutputsAlreadyMerged(from, to model.Position) bool {
 	x := stage.DoneRanges.FindExact(from, to)
 	return x != nil && (x.Value.GetKind() != workpb.OutputKind_OUTPUT_KIND_KEYED || x.Value.GetBatchCount() <= 1)
 }
@@ -95,9 +95,9 @@ func (job *Job) applyRangeStarted(f *facts.RangeStarted) error {
 	if err != nil {
 		return err
 	}
-	stage.AtMostOnceStarts.RemoveOverlapping(r.From, r.To)
+	stage.StartedAtMostOnceBatches.RemoveOverlapping(r.From, r.To)
 	if f.Worker != "" {
-		stage.AtMostOnceStarts.Insert(r.From, r.To, f)
+		stage.StartedAtMostOnceBatches.Insert(r.From, r.To, f)
 	}
 	return nil
 }

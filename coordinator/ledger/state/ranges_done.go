@@ -74,11 +74,11 @@ func (job *Job) applyStageControlFlow(index int, f *facts.RangeDone, requiredFac
 
 	switch {
 	case step != nil:
-		if !f.IsLast && job.CurrentRound(step) < step.MaxRounds {
-			job.startNextRound(step, requiredFacts)
+		if !f.IsLast && job.CurrentIterationRound(step) < step.MaxRounds {
+			job.startNextIterationRound(step, requiredFacts)
 		}
 	case f.Plan != nil && plan.Replans:
-		job.replaceTailStages(index, f.Plan)
+		job.installReplannedStages(index, f.Plan)
 	case f.IsLast || reachedLimit:
 		job.endStageEarly(index)
 	}
@@ -89,10 +89,10 @@ func (job *Job) applyStageControlFlow(index int, f *facts.RangeDone, requiredFac
 func (job *Job) recordDoneRangeTotals(stage *Stage, r model.Range, f *facts.RangeDone) {
 	job.UserVisibleRetries += int64(f.CallRetries)
 	if f.Kind == model.KindDeadLetter {
-		job.uncountFinalFailure(r)
+		job.excludeFinalFailureFromRetries(r)
 	}
 	stage.FailedRanges.RemoveOverlapping(r.From, r.To)
-	stage.AtMostOnceStarts.RemoveOverlapping(r.From, r.To)
+	stage.StartedAtMostOnceBatches.RemoveOverlapping(r.From, r.To)
 	job.SlotTime.Add(model.SlotTimeFromProto(f.SlotTime))
 
 	firstDeadLetter := job.DeadLetters.appendOutput(f.DeadLetters)
@@ -105,16 +105,16 @@ func (job *Job) recordDoneRangeTotals(stage *Stage, r model.Range, f *facts.Rang
 		stage.DeadLetteredRanges.Add(r.From, r.To)
 		stage.DeadLetterCounters = model.AddCounters(stage.DeadLetterCounters, f.Counters)
 		if job.IsExemptFromBadRecordLimit(r, f.Counters) {
-			stage.ExemptBadRecords += f.Counters.GetRecordsSkipped()
+			stage.BadRecordsExemptFromLimit += f.Counters.GetRecordsSkipped()
 		}
 	}
 
 	stage.Counters = model.AddCounters(stage.Counters, f.Counters)
-	job.PauseClock.delayPauseStart(model.Time(f.At))
+	job.PauseClock.advancePauseStartTo(model.Time(f.At))
 	stage.BatchCount++
 	stage.TotalBatchTime += f.Elapsed.AsDuration()
 
-	reports := &job.SkippedRecordReports
+	reports := &job.UnreadableRecordReports
 	if f.Kind == model.KindDeadLetter {
 		reports = &job.FailedRecordReports
 	}
@@ -123,7 +123,7 @@ func (job *Job) recordDoneRangeTotals(stage *Stage, r model.Range, f *facts.Rang
 	}
 }
 
-// maxBadRecordReports limits the length of Job.SkippedRecordReports and of Job.FailedRecordReports.
+// maxBadRecordReports limits the length of Job.UnreadableRecordReports and of Job.FailedRecordReports.
 const maxBadRecordReports = 20
 
 // advancePastCompletedStage is called when a stage has ended. It drops unneeded outputs, and updates the job's phase.

@@ -17,13 +17,13 @@ import (
 // RangeFailure is the history of a failed range.
 type RangeFailure struct {
 	AttemptsUsed uint32 // the number of attempts used
-	// LoggedFences identifies the attempts whose reports are already logged: each of them used up an attempt, or
+	// LoggedAttemptFences identifies the attempts whose reports are already logged: each of them used up an attempt, or
 	// postponed a retry.
-	LoggedFences []model.Fence
-	Class        model.OutcomeClass
-	// Detail is the first error that came with details. A later error may replace it; see model.ShouldReplaceFailure.
-	Detail         *pb.Failure
-	NeedsIsolation bool // its worker crashed, so its next attempt runs alone
+	LoggedAttemptFences []model.Fence
+	Class               model.OutcomeClass
+	// Detail is the first error that came with details. A later error may replace it; see model.ShouldReplaceRecordedFailure.
+	Detail              *pb.Failure
+	NeedsCrashIsolation bool // its worker crashed, so its next attempt runs alone
 	// ExtraAttemptState is ExtraAttemptGranted or NoAttemptLeft if the range is one item that has used up its retries,
 	// and 0 otherwise.
 	ExtraAttemptState uint32
@@ -87,20 +87,20 @@ func (failure *RangeFailure) recordAttempt(f *facts.RangeFailed) {
 	// Remember the fence, so that a repeated report isn't counted twice. The parts of a split range share the list,
 	// so it is clipped before each append.
 	if (f.UsesAttempt || f.ItemRetriesExhausted) && f.Fence.GetLeaseNumber() > 0 {
-		failure.LoggedFences = append(slices.Clip(failure.LoggedFences), model.FenceFromProto(f.Fence))
+		failure.LoggedAttemptFences = append(slices.Clip(failure.LoggedAttemptFences), model.FenceFromProto(f.Fence))
 	}
 	if f.PostponedRetry != nil {
 		failure.PostponedRetry = f.PostponedRetry
-		failure.LoggedFences = append(slices.Clip(failure.LoggedFences), model.FenceFromProto(f.Fence))
+		failure.LoggedAttemptFences = append(slices.Clip(failure.LoggedAttemptFences), model.FenceFromProto(f.Fence))
 	}
 
-	if failure.Detail == nil || f.ItemRetriesExhausted || model.ShouldReplaceFailure(failure.Class, f.UsesAttempt) {
+	if failure.Detail == nil || f.ItemRetriesExhausted || model.ShouldReplaceRecordedFailure(failure.Class, f.UsesAttempt) {
 		failure.Class = f.Class
 		failure.Detail = f.Detail
 	}
 	// The range must still run alone only if its lease expired. Any other kind of failure shows that the worker
 	// didn't crash.
-	failure.NeedsIsolation = failure.NeedsIsolation && f.Class == model.ClassExpired
+	failure.NeedsCrashIsolation = failure.NeedsCrashIsolation && f.Class == model.ClassExpired
 }
 
 // applyRangeCrashed marks a range as isolated after its worker crashed, so that its next attempt runs alone. It doesn't
@@ -111,7 +111,7 @@ func (job *Job) applyRangeCrashed(f *facts.RangeCrashed) error {
 		if err != nil {
 			return err
 		}
-		failure.NeedsIsolation = true
+		failure.NeedsCrashIsolation = true
 		stage.FailedRanges.Insert(r.From, r.To, failure)
 	}
 	if f.WasIsolated {
@@ -157,14 +157,14 @@ func (job *Job) takeRangeFailure(r model.Range) (*Stage, RangeFailure, error) {
 		failure = x.Value
 	}
 	stage.FailedRanges.RemoveOverlapping(r.From, r.To)
-	stage.AtMostOnceStarts.RemoveOverlapping(r.From, r.To)
+	stage.StartedAtMostOnceBatches.RemoveOverlapping(r.From, r.To)
 	return stage, failure, nil
 }
 
-// uncountFinalFailure corrects Job.UserVisibleRetries when the ledger gives up on a batch. The batch's last failure was
+// excludeFinalFailureFromRetries corrects Job.UserVisibleRetries when the ledger gives up on a batch. The batch's last failure was
 // counted as a retry, but won't be retried. Failed calls need no correction, because they are counted only when they
 // are retried.
-func (job *Job) uncountFinalFailure(r model.Range) {
+func (job *Job) excludeFinalFailureFromRetries(r model.Range) {
 	stage, err := job.stageForRange(r)
 	if err != nil {
 		return
@@ -182,5 +182,5 @@ func (s *State) IsFailureLogged(f model.Fence, r model.Range) bool {
 		return false
 	}
 	x := stage.FailedRanges.FindExact(r.From, r.To)
-	return x != nil && slices.Contains(x.Value.LoggedFences, f)
+	return x != nil && slices.Contains(x.Value.LoggedAttemptFences, f)
 }

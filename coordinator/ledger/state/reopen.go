@@ -24,8 +24,8 @@ import (
 //   - If it has no progress that can be reused, it starts over with planning.
 //   - Otherwise it keeps its finished batches, and also retries its dead letters; see reopen_dead_letters.go.
 
-// CanReopen reports whether the job has ended and can be retried.
-func (job *Job) CanReopen() bool {
+// CanBeRetried reports whether the job has ended and can be retried.
+func (job *Job) CanBeRetried() bool {
 	if job.Phase != PhaseDone || !job.CanRetryDeadLetters() {
 		return job.IsResumable
 	}
@@ -34,14 +34,14 @@ func (job *Job) CanReopen() bool {
 
 // applyJobReopened makes an ended job run again. If the job has no finished batch, it starts over with planning.
 func (job *Job) applyJobReopened(f *facts.JobReopened) error {
-	if !job.CanReopen() {
+	if !job.CanBeRetried() {
 		return fmt.Errorf("job %d is reopened, and has nothing to try again", job.ID)
 	}
 	if f.Revision != nil && f.Revision.Settings == nil {
 		return fmt.Errorf("job %d is revised without settings", job.ID)
 	}
 
-	job.applyRevision(f.Revision)
+	job.applySpecRevision(f.Revision)
 	job.Settings = model.ShallowCopy(job.Settings) // a snapshot in progress may share the old settings
 	job.Settings.RequestId = f.RequestId
 	job.Settings.RequestHash = f.RequestHash
@@ -53,7 +53,7 @@ func (job *Job) applyJobReopened(f *facts.JobReopened) error {
 
 	// A job that already has a result saves it, so that a failed retry can be rolled back.
 	hasCommitted := false
-	switch retry := job.SuspendedRetry; {
+	switch retry := job.FailedRetryProgress; {
 	case retry != nil && !f.DiscardFailedRetry: // resume the failed retry, with the same staging area and RetryNumber
 		job.ProgressBeforeRetry = job.copyProgress()
 		job.Plan = retry.Plan
@@ -65,16 +65,16 @@ func (job *Job) applyJobReopened(f *facts.JobReopened) error {
 		job.ProgressBeforeRetry = job.copyProgress()
 		hasCommitted = len(job.OutputCommits) > 0
 	}
-	job.SuspendedRetry = nil
+	job.FailedRetryProgress = nil
 
 	at := model.Time(f.At)
 	job.TimeAwaitingRetry += at.Sub(job.EndedAt)
 	job.Phase = PhaseRunning
-	job.ReopenedAt = at
+	job.LastRetriedAt = at
 	job.EndedAt = 0
 	job.Failure = nil
 	job.IsResumable = false
-	job.RetriesBeforeReopen = job.RetriedAttempts
+	job.RetriedAttemptsAtJobRetry = job.RetriedAttempts
 	job.WorkerCrashCount = 0
 
 	switch {
@@ -92,7 +92,7 @@ func (job *Job) applyJobReopened(f *facts.JobReopened) error {
 // resetToPlanning makes a reopened job start over, without a plan.
 func (job *Job) resetToPlanning(wasInterrupted bool) {
 	// Mark the old dead letters as retried, because the new run reports its bad records again.
-	job.SkippedRecordReports = nil
+	job.UnreadableRecordReports = nil
 	job.FailedRecordReports = nil
 	job.RetriedDeadLetters = batching.PositionSet{}
 	job.RetriedDeadLetters.Add(0, job.DeadLetters.PositionCount)
@@ -118,16 +118,16 @@ func (job *Job) resumeStages(hasCommitted bool) {
 	}
 
 	for n, stage := range job.Stages {
-		if model.HasRecordPositions(job.StagePlan(n)) {
+		if model.PositionsIdentifyRecords(job.StagePlan(n)) {
 			stage.BatchCountBeforeRetry = stage.BatchCount
 		}
 	}
 }
 
-// applyRevision applies the changes that the user has made to the job for a retry. The only change that must be copied
+// applySpecRevision applies the changes that the user has made to the job for a retry. The only change that must be copied
 // into the plan is the number of retries for calls. Changed variables and modules need no copy, because workers
 // read them from the spec.
-func (job *Job) applyRevision(r *facts.JobRevision) {
+func (job *Job) applySpecRevision(r *facts.JobRevision) {
 	if r == nil {
 		return
 	}
@@ -137,8 +137,8 @@ func (job *Job) applyRevision(r *facts.JobRevision) {
 	job.EncodedUploads = r.Uploads
 	job.AwaitsUploads = r.AwaitsUploads
 	job.setPlan(job.planWithCallRetries(job.Plan, r.Retries))
-	if job.SuspendedRetry != nil {
-		job.SuspendedRetry.Plan = job.planWithCallRetries(job.SuspendedRetry.Plan, r.Retries)
+	if job.FailedRetryProgress != nil {
+		job.FailedRetryProgress.Plan = job.planWithCallRetries(job.FailedRetryProgress.Plan, r.Retries)
 	}
 }
 
@@ -180,7 +180,7 @@ func (job *Job) OutputRepairMode() workpb.RepairMode {
 	switch {
 	case len(job.OutputCommits) == 0:
 		return workpb.RepairMode_REPAIR_MODE_UNSPECIFIED
-	case job.RetryCombinesBatches() && !job.IsIncremental():
+	case job.RetryRunsMultipleStages() && !job.IsIncremental():
 		return workpb.RepairMode_REPAIR_MODE_REPLACE
 	}
 	return workpb.RepairMode_REPAIR_MODE_ADD
@@ -243,7 +243,7 @@ func (s *State) markSupersededJobs(committed *Job, isRepair bool) {
 		if job.Settings.User != committed.Settings.User && job.Settings.Identity.GetBookmarkHash() != 0 {
 			continue
 		}
-		mayBeRetried := job.SupersededBy == 0 && (job.mayStillRun() || job.IsRetainedForBookmark())
+		mayBeRetried := job.SupersededBy == 0 && (job.mayStillRun() || job.RetainsIncrementalDeadLetters())
 		if !mayBeRetried {
 			continue
 		}
@@ -258,19 +258,19 @@ func (s *State) markSupersededJobs(committed *Job, isRepair bool) {
 	committed.SupersededBy = 0
 }
 
-// LostOnlyAttempt reports whether the job has failed because a batch was interrupted, and that batch allowed no
+// FailedByLosingOnlyAttempt reports whether the job has failed because a batch was interrupted, and that batch allowed no
 // retries.
-func (job *Job) LostOnlyAttempt() bool {
+func (job *Job) FailedByLosingOnlyAttempt() bool {
 	allowsOneAttempt := func(s *workpb.StagePlan) bool {
 		return model.RunsUserCode(s) && job.MaxAttempts(job.StepLimits().OfBatches(s)) == 1
 	}
 	return job.Failure.GetClass() == model.ClassExpired && slices.ContainsFunc(job.Plan.GetStages(), allowsOneAttempt)
 }
 
-// PruneAndComparePlan reports whether a new plan p has the same source and stages as the job's plan. As a side effect,
+// DropNewFilesAndComparePlan reports whether a new plan p has the same source and stages as the job's plan. As a side effect,
 // it removes any files from p that have appeared since the job was first planned. If p uses a file list, the planner
 // has already removed such files.
-func (job *Job) PruneAndComparePlan(p *workpb.Plan) bool {
+func (job *Job) DropNewFilesAndComparePlan(p *workpb.Plan) bool {
 	if list := job.Plan.FileList; list != nil {
 		return bytes.Equal(p.FileList.GetSha256(), list.Sha256) && model.HaveSameStageGraph(job.Plan, p)
 	}

@@ -32,25 +32,25 @@ func (job *Job) IsResultConsumedOnRead() bool {
 // planned again, so that it gets a new staging area.
 func (job *Job) prepareDeadLetterRetry(hasCommitted bool) {
 	old := slices.Clone(job.Stages)
-	combinesBatches := job.RetryCombinesBatches()
+	combinesBatches := job.RetryRunsMultipleStages()
 	retriedLetters := slices.Clone(job.FailedRecordDeadLetters.List)
 	retryStart := job.firstRetryStage(old)
 
 	// Begin with empty stages of the original plan.
-	job.setPlan(model.OriginalPlan(job.Plan))
+	job.setPlan(model.PlanBeforeReplanning(job.Plan))
 	job.Stages = []*Stage{old[0]}
 	job.addMissingStages()
 
 	// Carry over the progress that is still valid.
-	firstDynamic := job.firstDynamicStage()
+	firstDynamic := job.firstReplanOrLoopStage()
 	lastContinued := 0 // the latest stage that keeps its finished batches
 	for n := 1; n < min(len(old), len(job.Stages)); n++ {
 		switch plan := job.StagePlan(n); {
-		case job.IsRetryingIncrementally() && job.rerunsOnlyDeadLettered(n, retryStart):
+		case job.IsRetryingIncrementally() && job.rerunsOnlyDeadLetteredRanges(n, retryStart):
 			job.Stages[n] = old[n].copyForIncrementalRetry()
 		case n < retryStart:
-			job.Stages[n] = old[n].withDeadLettersUndone(keepOutputs)
-		case job.IsRetryingIncrementally() && model.ReadsUpstreamRecords(plan) && !job.stageReadsBookmarkTotals(n):
+			job.Stages[n] = old[n].copyForDeadLetterRetry(keepOutputs)
+		case job.IsRetryingIncrementally() && model.ReadsUpstreamRecords(plan) && !job.stageReadsBookmarkAggregates(n):
 			// The retry doesn't read this stage's bad records again, so keep their count and their dead letters.
 			stage := job.Stages[n]
 			stage.Counters = &pb.Counters{RecordsSkipped: old[n].Counters.GetRecordsSkipped()}
@@ -64,7 +64,7 @@ func (job *Job) prepareDeadLetterRetry(hasCommitted bool) {
 			if hasCommitted && (!combinesBatches || plan.Output == workpb.OutputKind_OUTPUT_KIND_FILES) {
 				outputs = omitOutputs
 			}
-			job.Stages[n] = old[n].withDeadLettersUndone(outputs)
+			job.Stages[n] = old[n].copyForDeadLetterRetry(outputs)
 		default:
 			continue // the stage's input will change
 		}
@@ -87,21 +87,21 @@ func (job *Job) prepareDeadLetterRetry(hasCommitted bool) {
 	}
 }
 
-// outputPolicy says what a retry does with the outputs of the ranges that have already succeeded.
-type outputPolicy int
+// retryOutputPolicy says what a retry does with the outputs of the ranges that have already succeeded.
+type retryOutputPolicy int
 
 const (
-	keepOutputs outputPolicy = iota // the retry combines them with its new outputs
-	omitOutputs                     // they are committed already, so the retry only adds to them
+	keepOutputs retryOutputPolicy = iota // the retry combines them with its new outputs
+	omitOutputs                          // they are committed already, so the retry only adds to them
 )
 
-// withDeadLettersUndone returns a copy of the stage in which the dead-lettered ranges are not done.
-func (stage *Stage) withDeadLettersUndone(outputs outputPolicy) *Stage {
+// copyForDeadLetterRetry returns a copy of the stage in which the dead-lettered ranges are not done.
+func (stage *Stage) copyForDeadLetterRetry(outputs retryOutputPolicy) *Stage {
 	retry := *stage
 	retry.DoneRanges = batching.Spans[*workpb.Output]{}
 	retry.DeadLetteredRanges = batching.PositionSet{}
 	retry.DeadLetterCounters = nil
-	retry.ExemptBadRecords = 0
+	retry.BadRecordsExemptFromLimit = 0
 	retry.DeadLetterPositions.List = slices.Clone(stage.DeadLetterPositions.List)
 	retry.InputQueue.List = slices.Clone(stage.InputQueue.List)
 	retry.DonePrefixEnd = 0
@@ -136,7 +136,7 @@ func (stage *Stage) withDeadLettersUndone(outputs outputPolicy) *Stage {
 // stage with dead-lettered records reads the records of earlier stages (model.ReadsUpstreamRecords), the retry starts
 // at that stage. This avoids repeating the stage's successful calls.
 func (job *Job) firstRetryStage(stages []*Stage) int {
-	for n, end := 1, min(len(stages), job.firstDynamicStage()); n < end; n++ {
+	for n, end := 1, min(len(stages), job.firstReplanOrLoopStage()); n < end; n++ {
 		if stages[n].DeadLetteredRanges.PositionCount == 0 {
 			continue
 		}
@@ -166,11 +166,11 @@ func rerunsWholeStage(p *workpb.Plan, index, retryStart int) bool {
 	return index > retryStart && !dependsOnlyOnFragments(p.Stages[index-1])
 }
 
-// LastStageRepeatingCalls finds out whether a retry of dead letters repeats calls that have already succeeded. It
+// LastStageWhoseCallsRetryRepeats finds out whether a retry of dead letters repeats calls that have already succeeded. It
 // returns the last stage whose calls are repeated, or 0 if there is none. The answer applies to the running retry, or
 // else to the next one. The result onlyGrows is true if that stage gets the same records as before, plus the records
 // that the retry recovers.
-func (job *Job) LastStageRepeatingCalls() (index int, onlyGrows bool) {
+func (job *Job) LastStageWhoseCallsRetryRepeats() (index int, onlyGrows bool) {
 	p := job.Plan
 	stages := job.Stages
 	if job.ProgressBeforeRetry != nil {
@@ -191,9 +191,9 @@ func (job *Job) LastStageRepeatingCalls() (index int, onlyGrows bool) {
 	return 0, false
 }
 
-// RetryCombinesBatches reports whether a row of the job's result can depend on several batches in a retry of dead
+// RetryRunsMultipleStages reports whether a row of the job's result can depend on several batches in a retry of dead
 // letters. This is the case if the retry runs more than one stage before its commit. A pipeline counts as one stage.
-func (job *Job) RetryCombinesBatches() bool {
+func (job *Job) RetryRunsMultipleStages() bool {
 	stages := job.Stages
 	if job.ProgressBeforeRetry != nil {
 		stages = job.ProgressBeforeRetry.Stages
@@ -217,7 +217,7 @@ func dependsOnlyOnFragments(s *workpb.StagePlan) bool {
 }
 
 // SavedProgress is a saved copy of a job's progress. It has two uses. Job.ProgressBeforeRetry holds the state of a done
-// job from before a retry of its dead letters. Job.SuspendedRetry holds the progress of such a retry after it has
+// job from before a retry of its dead letters. Job.FailedRetryProgress holds the progress of such a retry after it has
 // failed.
 type SavedProgress struct {
 	Plan                *workpb.Plan

@@ -54,7 +54,7 @@ func TestRetention_DoneJobKeepsObjectsForReplayAndRetry(t *testing.T) {
 			t.Errorf("got the objects %v, want %v", got, want)
 		}
 	}
-	check(job.SpecOverflow().Object, "list", "result")
+	check(job.LargeSpecFieldsObject().Object, "list", "result")
 	scan.DeadLetteredRanges.Add(1, 2)
-	check(job.SpecOverflow().Object, "list", "scan", "result")
+	check(job.LargeSpecFieldsObject().Object, "list", "scan", "result")
 }

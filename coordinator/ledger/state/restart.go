@@ -19,7 +19,7 @@ import (
 func (job *Job) MayRestartWithWiderTypes() bool {
 	// A retry of dead letters can't restart the job, because the column types of the existing result must not
 	// change.
-	isFirstRun := job.TypeWideningFailure == nil && job.ProgressBeforeRetry == nil
+	isFirstRun := job.FailureRequiringWiderTypes == nil && job.ProgressBeforeRetry == nil
 	if !job.Settings.IsRestartable || !isFirstRun || job.Phase != PhaseRunning {
 		return false
 	}
@@ -33,10 +33,10 @@ func (job *Job) MayRestartWithWiderTypes() bool {
 
 // applyJobRestarted replaces the job by a new job that has no plan and no outputs. The new job has the same ID, so it
 // keeps the submission key, the uploads, and the clients that watch or read it. The argument requiredFacts becomes
-// Job.RequiredFacts, which voids all earlier leases.
+// Job.FactCountAtLastReset, which voids all earlier leases.
 func (job *Job) applyJobRestarted(f *facts.JobRestarted, requiredFacts uint64) error {
 	// A restart must have exactly one valid cause.
-	widensTypes := f.TypeWideningFailure != nil && job.MayRestartWithWiderTypes()
+	widensTypes := f.FailureRequiringWiderTypes != nil && job.MayRestartWithWiderTypes()
 	lostOutputs := f.LostShuffleServer != "" && job.HasLocalOutputs()
 	if widensTypes == lostOutputs {
 		return fmt.Errorf("job %d starts again, and may not", job.ID)
@@ -49,40 +49,40 @@ func (job *Job) applyJobRestarted(f *facts.JobRestarted, requiredFacts uint64) e
 	// All work so far was in vain.
 	slotTime := job.SlotTime
 	slotTime.Add(model.SlotTimeFromProto(f.SlotTime))
-	slotTime.Discarded += slotTime.Useful + slotTime.LinkWait
+	slotTime.Discarded += slotTime.Useful + slotTime.NetworkWait
 	slotTime.Useful = 0
-	slotTime.LinkWait = 0
+	slotTime.NetworkWait = 0
 
 	*job = Job{
 		// The submission and its clients are unchanged.
-		ID:               job.ID,
-		SubmissionKey:    job.SubmissionKey,
-		Settings:         job.Settings,
-		EncodedSpec:      job.EncodedSpec,
-		EncodedUploads:   job.EncodedUploads,
-		IsPaused:         job.IsPaused,
-		HasReaders:       job.HasReaders,
-		ReadersChangedAt: job.ReadersChangedAt,
-		SupersededBy:     job.SupersededBy,
+		ID:                      job.ID,
+		SubmissionKey:           job.SubmissionKey,
+		Settings:                job.Settings,
+		EncodedSpec:             job.EncodedSpec,
+		EncodedUploads:          job.EncodedUploads,
+		IsPaused:                job.IsPaused,
+		HasReadingClients:       job.HasReadingClients,
+		ReadingClientsChangedAt: job.ReadingClientsChangedAt,
+		SupersededBy:            job.SupersededBy,
 
 		// The history carries over.
-		SubmittedAt:           job.SubmittedAt,
-		ReopenedAt:            job.ReopenedAt,
-		TimeAwaitingRetry:     job.TimeAwaitingRetry,
-		PauseClock:            job.PauseClock,
-		RetryFromScratchCount: job.RetryFromScratchCount,
-		RetriedAttempts:       job.RetriedAttempts,
-		RetriesBeforeReopen:   job.RetriedAttempts,
-		UserVisibleRetries:    job.UserVisibleRetries,
-		SlotTime:              slotTime,
-		TypeWideningFailure:   cmp.Or(f.TypeWideningFailure, job.TypeWideningFailure),
-		LastLostShuffleServer: job.LastLostShuffleServer,
-		ShuffleLossRestarts:   job.ShuffleLossRestarts,
+		SubmittedAt:                job.SubmittedAt,
+		LastRetriedAt:              job.LastRetriedAt,
+		TimeAwaitingRetry:          job.TimeAwaitingRetry,
+		PauseClock:                 job.PauseClock,
+		RetryFromScratchCount:      job.RetryFromScratchCount,
+		RetriedAttempts:            job.RetriedAttempts,
+		RetriedAttemptsAtJobRetry:  job.RetriedAttempts,
+		UserVisibleRetries:         job.UserVisibleRetries,
+		SlotTime:                   slotTime,
+		FailureRequiringWiderTypes: cmp.Or(f.FailureRequiringWiderTypes, job.FailureRequiringWiderTypes),
+		LastLostShuffleServer:      job.LastLostShuffleServer,
+		ShuffleLossRestarts:        job.ShuffleLossRestarts,
 
 		// The new run begins with planning.
 		PinnedTableSnapshots: job.Plan.GetSnapshots(),
 		LastBatchNumber:      f.LastBatchNumber,
-		RequiredFacts:        requiredFacts,
+		FactCountAtLastReset: requiredFacts,
 		Phase:                PhasePlanning,
 		Stages:               []*Stage{newSingleBatchStage()},
 	}

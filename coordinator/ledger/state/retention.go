@@ -19,7 +19,7 @@ func (job *Job) NeededObjects() iter.Seq[*workpb.Output] {
 	return func(yield func(*workpb.Output) bool) {
 		// Any job with a plan keeps its spec, because the job can still be shown and replayed.
 		needsSpec := job.NeedsUploads() || job.Plan != nil
-		if o := job.SpecOverflow(); o != nil && needsSpec && !yield(&workpb.Output{Object: o.Object, ObjectBytes: o.ObjectBytes}) {
+		if o := job.LargeSpecFieldsObject(); o != nil && needsSpec && !yield(&workpb.Output{Object: o.Object, ObjectBytes: o.ObjectBytes}) {
 			return
 		}
 		if list := job.Plan.GetFileList(); list != nil && !yield(&workpb.Output{Object: list.Object, ObjectBytes: list.ObjectBytes}) {
@@ -32,7 +32,7 @@ func (job *Job) NeededObjects() iter.Seq[*workpb.Output] {
 			}
 		}
 
-		for i, stage := range slices.Concat(job.Stages, job.SuspendedRetry.stagesOrNil()) {
+		for i, stage := range slices.Concat(job.Stages, job.FailedRetryProgress.stagesOrNil()) {
 			if i < len(job.Stages) && !job.needsStageOutputs(i) {
 				continue
 			}
@@ -64,7 +64,7 @@ func (job *Job) StoredBytes() (n int64) {
 // job needs its result or its progress. The second value is true if it has dead letters.
 func (job *Job) NeedsResultOrDeadLetters() (result, deadLetters bool) {
 	hasResult := job.Phase == PhaseDone && job.ResultStageIndex() > 0 || job.needsScanOutputs()
-	hasProgress := job.IsResumable || job.SuspendedRetry != nil || job.LatestCheckpoint() != nil
+	hasProgress := job.IsResumable || job.FailedRetryProgress != nil || job.LatestCheckpoint() != nil
 	return hasResult || hasProgress, len(job.DeadLetters.DoneRanges.List) > 0
 }
 
@@ -74,7 +74,7 @@ func (job *Job) needsScanOutputs() bool {
 	if job.Phase != PhaseDone || !job.CanRetryDeadLetters() {
 		return false
 	}
-	return job.RetryCombinesBatches() || job.firstRetryStage(job.Stages) > 1 || job.IsPipelineProducer(1)
+	return job.RetryRunsMultipleStages() || job.firstRetryStage(job.Stages) > 1 || job.IsPipelineProducer(1)
 }
 
 // needsStageOutputs reports whether the store must still have a stage's outputs.
@@ -114,7 +114,7 @@ func (job *Job) dropUnneededOutputs(current int) {
 			}
 		}
 	}
-	job.markReadsOfNextRounds(willBeRead)
+	job.markStagesReadByLaterRounds(willBeRead)
 
 	mayRetry := job.CanRetryDeadLetters() || job.mayDeadLetter()
 	for n := 1; n < min(current, len(job.Stages)-1); n++ {
@@ -145,7 +145,7 @@ func (job *Job) recordDroppedOutputs(index int, stage *Stage) {
 
 // ReferencesOutput reports whether the job still refers to an object as the output of a done range. Outputs from before
 // a running retry are included, because the job needs them again if the retry fails. So are the outputs of a failed
-// retry that may be continued (Job.SuspendedRetry).
+// retry that may be continued (Job.FailedRetryProgress).
 func (s *State) ReferencesOutput(r model.Range, object string) bool {
 	if stage := s.findStage(r); stage != nil && stage.referencesOutput(r.From, object) {
 		return true
@@ -160,8 +160,8 @@ func (s *State) ReferencesOutput(r model.Range, object string) bool {
 		return true // the output has become the input of the iteration's next round
 	}
 
-	savedStages := cmp.Or(job.ProgressBeforeRetry, job.SuspendedRetry).stagesOrNil()
-	if isObjectQueued(job.Stages, object) || isObjectQueued(savedStages, object) {
+	savedStages := cmp.Or(job.ProgressBeforeRetry, job.FailedRetryProgress).stagesOrNil()
+	if isObjectInStageInputQueue(job.Stages, object) || isObjectInStageInputQueue(savedStages, object) {
 		return true
 	}
 	return r.Stage < len(savedStages) && savedStages[r.Stage].referencesOutput(r.From, object)

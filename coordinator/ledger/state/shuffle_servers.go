@@ -16,10 +16,10 @@ import (
 // outputs in the store, so the job ends even if workers are lost faster than it can run.
 const MaxShuffleLossRestarts = 2
 
-// MayKeepOutputsLocal reports whether a stage's outputs may stay on the workers that produce them. Outputs that a
+// MayKeepOutputsOnWorkers reports whether a stage's outputs may stay on the workers that produce them. Outputs that a
 // client or a commit will read must go to the store.
-func (job *Job) MayKeepOutputsLocal(index int) bool {
-	if index == 0 || !model.HasKeyedOutput(job.StagePlan(index)) || job.KeepsOutputsForClient(index) {
+func (job *Job) MayKeepOutputsOnWorkers(index int) bool {
+	if index == 0 || !model.HasKeySortedOutput(job.StagePlan(index)) || job.KeepsOutputsForClient(index) {
 		return false
 	}
 	for n := index + 1; n < len(job.Stages); n++ {
@@ -33,7 +33,7 @@ func (job *Job) MayKeepOutputsLocal(index int) bool {
 // AllowsOutputLocation reports whether a stage's output is where it may be: inline, in the store, or on two workers if
 // the stage allows that.
 func (job *Job) AllowsOutputLocation(index int, o *workpb.Output) bool {
-	return o.GetShuffleServer() == nil || o.Partner != nil && job.MayKeepOutputsLocal(index)
+	return o.GetShuffleServer() == nil || o.Partner != nil && job.MayKeepOutputsOnWorkers(index)
 }
 
 // mayUseShuffleServers reports whether the job's keyed outputs may stay on the workers that produce them. Losing both
@@ -46,7 +46,7 @@ func (job *Job) mayUseShuffleServers() bool {
 	}
 
 	repeats := func(s *workpb.StagePlan) bool { return model.RepeatStep(s) != nil }
-	mayExchange := func(s *workpb.StagePlan) bool { return model.HasKeyedOutput(s) || s.Replans }
+	mayExchange := func(s *workpb.StagePlan) bool { return model.HasKeySortedOutput(s) || s.Replans }
 	return slices.ContainsFunc(job.Plan.Stages, mayExchange) && !slices.ContainsFunc(job.Plan.Stages, repeats)
 }
 
@@ -93,8 +93,8 @@ func OutputShuffleServers(o *workpb.Output) []*workpb.ShuffleServer {
 	return []*workpb.ShuffleServer{o.ShuffleServer, o.Partner}
 }
 
-// IsPartnerForOutput reports whether an object is the accepted output of a range, and a worker has its second copy.
-func (s *State) IsPartnerForOutput(worker model.WorkerID, r model.Range, object string) bool {
+// HoldsPartnerCopyOfOutput reports whether an object is the accepted output of a range, and a worker has its second copy.
+func (s *State) HoldsPartnerCopyOfOutput(worker model.WorkerID, r model.Range, object string) bool {
 	stage := s.findStage(r)
 	if stage == nil || !stage.referencesOutput(r.From, object) || s.Job(r.Job).Phase.HasEnded() {
 		return false
@@ -103,9 +103,9 @@ func (s *State) IsPartnerForOutput(worker model.WorkerID, r model.Range, object 
 	return partner != nil && partner.Worker == string(worker)
 }
 
-// MayLoseResult reports whether the job could still lose a local output, which would restart the job and discard its
+// MayRestartOnShuffleLoss reports whether the job could still lose a local output, which would restart the job and discard its
 // result so far. No client may read the result while this is true. Once the first batch of the result is done, no
 // new keyed outputs appear, not even from merges.
-func (job *Job) MayLoseResult() bool {
+func (job *Job) MayRestartOnShuffleLoss() bool {
 	return job.HasLocalOutputs() || job.mayUseShuffleServers() && job.ResultStage().DoneRanges.PositionCount == 0
 }

@@ -21,7 +21,7 @@ func FromSnapshot(snapshot []byte) (*State, error) {
 	s := New()
 	s.FactCount = m.FactCount
 	s.LastJobID = model.JobID(m.LastJobId)
-	s.Terms = mapSlice(m.Terms, termStartFromProto)
+	s.LeaderTerms = mapSlice(m.LeaderTerms, termStartFromProto)
 	s.Jobs = mapSlice(m.Jobs, d.decodeJob)
 	s.SubmissionKeys = mapSlice(m.Keys, submissionKeyFromProto)
 	s.CordonedWorkers = convertStrings[model.WorkerID](m.CordonedWorkers)
@@ -30,7 +30,7 @@ func FromSnapshot(snapshot []byte) (*State, error) {
 	s.LeaderLiveness = LeaderLiveness{HasStandby: m.HasStandby, LacksWorkers: m.LacksWorkers}
 	s.WorkerCertificates = mapSlice(m.WorkerCertificates, workerCertificateFromProto)
 	s.ClockSkew = model.Duration(m.ClockSkew)
-	s.SkewMeasuredAt = model.Time(m.SkewMeasuredAt)
+	s.ClockSkewMeasuredAt = model.Time(m.ClockSkewMeasuredAt)
 	if d.err != nil {
 		return nil, fmt.Errorf("read a snapshot: %w", d.err)
 	}
@@ -39,7 +39,7 @@ func FromSnapshot(snapshot []byte) (*State, error) {
 		s.jobsByID[job.ID] = job
 	}
 	for _, k := range s.SubmissionKeys {
-		s.keysByID[submissionKeyID{k.User, k.Name}] = k
+		s.submissionKeysByID[submissionKeyID{k.User, k.Name}] = k
 	}
 	return s, nil
 }
@@ -50,15 +50,15 @@ func termStartFromProto(m *facts.TermStart) TermStart {
 
 func submissionKeyFromProto(m *facts.SubmissionKey) *SubmissionKey {
 	return &SubmissionKey{
-		Name:           m.Name,
-		User:           m.User,
-		Job:            model.JobID(m.Job),
-		JobForgottenAt: model.Time(m.JobForgottenAt),
-		IsTemporary:    m.IsTemporary,
-		RequestID:      m.RequestId,
-		RequestHash:    m.RequestHash,
-		JobIdentity:    m.Identity,
-		JobSucceeded:   m.JobSucceeded,
+		Name:              m.Name,
+		User:              m.User,
+		Job:               model.JobID(m.Job),
+		JobForgottenAt:    model.Time(m.JobForgottenAt),
+		IsClientGenerated: m.IsClientGenerated,
+		RequestID:         m.RequestId,
+		RequestHash:       m.RequestHash,
+		JobIdentity:       m.Identity,
+		JobSucceeded:      m.JobSucceeded,
 	}
 }
 
@@ -67,7 +67,7 @@ func workerCertificateFromProto(m *facts.WorkerCertificate) WorkerCertificate {
 }
 
 func pauseClockFromProto(m *facts.PauseClock) PauseClock {
-	return PauseClock{PastTotal: model.Duration(m.GetPastTotal()), PausedAt: model.Time(m.GetPausedAt())}
+	return PauseClock{EndedPausesTotal: model.Duration(m.GetEndedPausesTotal()), PausedAt: model.Time(m.GetPausedAt())}
 }
 
 // snapshotDecoder converts the parts of a snapshot that need validation. If a part is malformed, the decoder sets its
@@ -104,31 +104,31 @@ func (d *snapshotDecoder) decodeJob(m *facts.Job) *Job {
 		ResultOutputsRead:  m.ResultOutputsRead,
 		WorkerCrashCount:   m.WorkerCrashCount,
 
-		SkippedRecordReports:    m.SkippedRecordReports,
+		UnreadableRecordReports: m.UnreadableRecordReports,
 		FailedRecordReports:     m.FailedRecordReports,
 		DeadLetters:             *d.decodeStage(m.DeadLetters),
 		FailedRecordDeadLetters: d.decodePositionSet(m.FailedRecordBounds),
 		RetriedDeadLetters:      d.decodePositionSet(m.RetriedBounds),
 
-		ReopenedAt:            model.Time(m.ReopenedAt),
-		DeadLetterRetryCount:  int(m.DeadLetterRetryCount),
-		RetryFromScratchCount: int(m.RetryFromScratchCount),
-		TypeWideningFailure:   m.TypeWideningFailure,
-		LastLostShuffleServer: m.LostShuffleServer,
-		ShuffleLossRestarts:   m.ShuffleLossRestarts,
-		PinnedTableSnapshots:  m.PinnedTableSnapshots,
-		IsResumable:           m.IsResumable,
-		LastBatchNumber:       m.LastBatchNumber,
-		RetriesBeforeReopen:   m.RetriesBeforeReopen,
-		TimeAwaitingRetry:     model.Duration(m.TimeAwaitingRetry),
-		RequiredFacts:         m.RequiredFacts,
-		ProgressBeforeRetry:   d.decodeSavedProgress(m.ProgressBeforeRetry),
-		SuspendedRetry:        d.decodeSavedProgress(m.SuspendedRetry),
-		SupersededBy:          model.JobID(m.SupersededBy),
-		OutputCommits:         m.Commits,
+		LastRetriedAt:              model.Time(m.LastRetriedAt),
+		DeadLetterRetryCount:       int(m.DeadLetterRetryCount),
+		RetryFromScratchCount:      int(m.RetryFromScratchCount),
+		FailureRequiringWiderTypes: m.FailureRequiringWiderTypes,
+		LastLostShuffleServer:      m.LostShuffleServer,
+		ShuffleLossRestarts:        m.ShuffleLossRestarts,
+		PinnedTableSnapshots:       m.PinnedTableSnapshots,
+		IsResumable:                m.IsResumable,
+		LastBatchNumber:            m.LastBatchNumber,
+		RetriedAttemptsAtJobRetry:  m.RetriedAttemptsAtJobRetry,
+		TimeAwaitingRetry:          model.Duration(m.TimeAwaitingRetry),
+		FactCountAtLastReset:       m.FactCountAtLastReset,
+		ProgressBeforeRetry:        d.decodeSavedProgress(m.ProgressBeforeRetry),
+		FailedRetryProgress:        d.decodeSavedProgress(m.FailedRetryProgress),
+		SupersededBy:               model.JobID(m.SupersededBy),
+		OutputCommits:              m.Commits,
 
-		HasReaders:       m.HasReaders,
-		ReadersChangedAt: model.Time(m.ReadersChangedAt),
+		HasReadingClients:       m.HasReadingClients,
+		ReadingClientsChangedAt: model.Time(m.ReadingClientsChangedAt),
 	}
 	job.setPlan(m.Plan)
 	return job
@@ -152,32 +152,32 @@ func (d *snapshotDecoder) decodeSavedProgress(m *facts.SavedProgress) *SavedProg
 
 func (d *snapshotDecoder) decodeStage(m *facts.Stage) *Stage {
 	return &Stage{
-		PositionCount:         model.Position(m.Width),
-		ProgressWeight:        m.ProgressWeight,
-		OutputsDropped:        m.OutputsDropped,
-		HasLocalOutputs:       m.HasLocalOutputs,
-		LeaseHighWater:        model.Position(m.LeaseHighWater),
-		DoneRanges:            d.decodeOutputSpans(m.Done),
-		KeepsOutputsSeparate:  m.KeepsOutputsSeparate,
-		InputStillGrowing:     m.InputStillGrowing,
-		InputQueue:            d.decodeOutputSpans(m.InputQueue),
-		FailedRanges:          failedRangesFromProto(m.Failed),
-		AtMostOnceStarts:      atMostOnceStartsFromProto(m.Started),
-		DonePrefixEnd:         model.Position(m.DonePrefixEnd),
-		DonePrefixRecords:     m.DonePrefixRecords,
-		OutputBytes:           m.OutputBytes,
-		MaxBatchPositions:     model.Position(m.MaxBatchPositions),
-		LargestBatchPositions: model.Position(m.LargestBatchPositions),
-		DeadLetteredRanges:    d.decodePositionSet(m.DeadLetteredBounds),
-		DeadLetterCounters:    m.DeadLetterCounters,
-		ExemptBadRecords:      m.ExemptBadRecords,
-		DeadLetterPositions:   d.decodePositionSet(m.DeadLetterIndexBounds),
-		Counters:              m.Counters,
-		BatchCount:            m.Batches,
-		MergeCount:            m.Merges,
-		TotalBatchTime:        model.Duration(m.Elapsed),
-		BatchCountBeforeRetry: m.BatchCountBeforeRetry,
-		PastRoundTotals:       stageTotalsFromProto(m.PastRounds),
+		PositionCount:             model.Position(m.Width),
+		ProgressWeight:            m.ProgressWeight,
+		OutputsDropped:            m.OutputsDropped,
+		HasLocalOutputs:           m.HasLocalOutputs,
+		LeaseHighWater:            model.Position(m.LeaseHighWater),
+		DoneRanges:                d.decodeOutputSpans(m.Done),
+		KeepsOutputsSeparate:      m.KeepsOutputsSeparate,
+		InputStillGrowing:         m.InputStillGrowing,
+		InputQueue:                d.decodeOutputSpans(m.InputQueue),
+		FailedRanges:              failedRangesFromProto(m.Failed),
+		StartedAtMostOnceBatches:  atMostOnceStartsFromProto(m.StartedAtMostOnceBatches),
+		DonePrefixEnd:             model.Position(m.DonePrefixEnd),
+		DonePrefixRecords:         m.DonePrefixRecords,
+		OutputBytes:               m.OutputBytes,
+		MaxBatchPositions:         model.Position(m.MaxBatchPositions),
+		LargestBatchPositions:     model.Position(m.LargestBatchPositions),
+		DeadLetteredRanges:        d.decodePositionSet(m.DeadLetteredBounds),
+		DeadLetterCounters:        m.DeadLetterCounters,
+		BadRecordsExemptFromLimit: m.BadRecordsExemptFromLimit,
+		DeadLetterPositions:       d.decodePositionSet(m.DeadLetterIndexBounds),
+		Counters:                  m.Counters,
+		BatchCount:                m.Batches,
+		MergeCount:                m.Merges,
+		TotalBatchTime:            model.Duration(m.Elapsed),
+		BatchCountBeforeRetry:     m.BatchCountBeforeRetry,
+		PastIterationRoundTotals:  stageTotalsFromProto(m.PastIterationRoundTotals),
 	}
 }
 
@@ -243,14 +243,14 @@ func spansFromBounds[T any](d *snapshotDecoder, bounds []int64) (s batching.Span
 func failedRangesFromProto(list []*facts.FailedRange) (s batching.Spans[RangeFailure]) {
 	for _, m := range list {
 		f := RangeFailure{
-			AttemptsUsed:      m.AttemptsUsed,
-			LoggedFences:      mapSlice(m.LoggedFences, model.FenceFromProto),
-			Class:             m.Class,
-			Detail:            m.Detail,
-			NeedsIsolation:    m.NeedsIsolation,
-			ExtraAttemptState: m.ExtraAttemptState,
-			HostToAvoid:       m.HostToAvoid,
-			PostponedRetry:    m.PostponedRetry,
+			AttemptsUsed:        m.AttemptsUsed,
+			LoggedAttemptFences: mapSlice(m.LoggedAttemptFences, model.FenceFromProto),
+			Class:               m.Class,
+			Detail:              m.Detail,
+			NeedsCrashIsolation: m.NeedsCrashIsolation,
+			ExtraAttemptState:   m.ExtraAttemptState,
+			HostToAvoid:         m.HostToAvoid,
+			PostponedRetry:      m.PostponedRetry,
 		}
 		s.Insert(model.Position(m.From), model.Position(m.To), f)
 	}

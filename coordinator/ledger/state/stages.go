@@ -37,9 +37,9 @@ type Stage struct {
 
 	// FailedRanges holds the unfinished ranges that have failed. Such a range is retried with the same bounds.
 	FailedRanges batching.Spans[RangeFailure]
-	// AtMostOnceStarts records the leases of batches that must not run twice. An entry stays until the batch's outcome
+	// StartedAtMostOnceBatches records the leases of batches that must not run twice. An entry stays until the batch's outcome
 	// is logged.
-	AtMostOnceStarts batching.Spans[*facts.RangeStarted]
+	StartedAtMostOnceBatches batching.Spans[*facts.RangeStarted]
 	// DonePrefixEnd is the position up to which all positions are done. DonePrefixRecords counts the output records
 	// before it.
 	DonePrefixEnd     model.Position
@@ -54,9 +54,9 @@ type Stage struct {
 	// these ranges.
 	DeadLetteredRanges batching.PositionSet
 	DeadLetterCounters *pb.Counters
-	// ExemptBadRecords counts the items in DeadLetteredRanges that count against no limit; see
+	// BadRecordsExemptFromLimit counts the items in DeadLetteredRanges that count against no limit; see
 	// Job.IsExemptFromBadRecordLimit.
-	ExemptBadRecords int64
+	BadRecordsExemptFromLimit int64
 	// DeadLetterPositions holds the positions in Job.DeadLetters of the dead letters that come from this stage.
 	DeadLetterPositions batching.PositionSet
 
@@ -67,9 +67,9 @@ type Stage struct {
 	TotalBatchTime model.Duration
 	// BatchCountBeforeRetry is the value of BatchCount at the job's last retry.
 	BatchCountBeforeRetry int64
-	// PastRoundTotals has the stage's counts from the earlier rounds of an iteration. All other counts in Stage cover
+	// PastIterationRoundTotals has the stage's counts from the earlier rounds of an iteration. All other counts in Stage cover
 	// only the current round.
-	PastRoundTotals StageTotals
+	PastIterationRoundTotals StageTotals
 }
 
 // OutputSpan is a done range with its output.
@@ -116,7 +116,7 @@ func (job *Job) ScanStages() iter.Seq2[int, *Stage] {
 // ScanBatchCount is the number of finished batches of all scanning stages.
 func (job *Job) ScanBatchCount() (n int64) {
 	for _, stage := range job.ScanStages() {
-		n += stage.AllRoundTotals().BatchCount
+		n += stage.CumulativeTotals().BatchCount
 	}
 	return n
 }

@@ -59,10 +59,10 @@ func (job *Job) addMissingStages() {
 		case job.IsPipelineConsumer(n):
 			stage = &Stage{ProgressWeight: job.Stages[n-1].ProgressWeight}
 		case model.ReadsUpstreamRecords(s): // sizeStageFromInputRecords counts its positions later
-			stage.ProgressWeight = min(userCodeWeightFactor*job.estimateExchangeWeight(n), maxProgressWeight)
-		case model.IsPartitioned(s):
+			stage.ProgressWeight = min(userCodeWeightFactor*job.estimateShuffleProgressWeight(n), maxProgressWeight)
+		case model.ReadsShufflePartitions(s):
 			partitions := model.Position(s.Partitions)
-			stage = &Stage{PositionCount: partitions, LeaseHighWater: partitions, ProgressWeight: job.estimateExchangeWeight(n)}
+			stage = &Stage{PositionCount: partitions, LeaseHighWater: partitions, ProgressWeight: job.estimateShuffleProgressWeight(n)}
 		}
 
 		job.Stages = append(job.Stages, stage)
@@ -97,29 +97,29 @@ const userCodeWeightFactor = 40
 // only if the stage's positions are the records of earlier stages, and no batch of the stage is done yet.
 func (job *Job) sizeStageFromInputRecords() {
 	n, stage := job.FirstIncompleteStage()
-	if stage == nil || stage.BatchCount > 0 || !job.readsStoredRecords(n) {
+	if stage == nil || stage.BatchCount > 0 || !job.readsCompletedStageRecords(n) {
 		return
 	}
 
 	var records model.Position
 	for _, from := range job.StagePlan(n).Reads[0].Stages {
 		for _, x := range job.Stages[from].DoneRanges.List {
-			records += CappedOutputRecords(x.Value)
+			records += OverflowSafeOutputRecords(x.Value)
 		}
 	}
 	stage.PositionCount = max(records, 1)
 	stage.LeaseHighWater = max(records, 1)
 }
 
-// readsStoredRecords reports whether a stage's positions are the records that earlier, complete stages have stored. It
+// readsCompletedStageRecords reports whether a stage's positions are the records that earlier, complete stages have stored. It
 // is false for a consumer in a pipeline, whose input is still being produced.
-func (job *Job) readsStoredRecords(index int) bool {
+func (job *Job) readsCompletedStageRecords(index int) bool {
 	return model.ReadsUpstreamRecords(job.StagePlan(index)) && !job.IsPipelineConsumer(index)
 }
 
-// CappedOutputRecords returns the number of records in an output. It caps the count that the worker has reported, so
+// OverflowSafeOutputRecords returns the number of records in an output. It caps the count that the worker has reported, so
 // that sums can't overflow.
-func CappedOutputRecords(o *workpb.Output) model.Position {
+func OverflowSafeOutputRecords(o *workpb.Output) model.Position {
 	return model.Position(min(max(o.GetRecords(), 0), maxOutputRecords))
 }
 
@@ -152,14 +152,14 @@ func newScanStage(from, to fragmentPrefixSum) *Stage {
 	return stage
 }
 
-// estimateExchangeWeight estimates the weight of a partitioned stage, which is its share of the job's work. The
+// estimateShuffleProgressWeight estimates the weight of a partitioned stage, which is its share of the job's work. The
 // estimate is half the total weight of the stages that produce its partitioned input. The real size of that input is
 // unknown until these stages are done.
-func (job *Job) estimateExchangeWeight(index int) int64 {
+func (job *Job) estimateShuffleProgressWeight(index int) int64 {
 	sum := int64(0)
 	for _, r := range model.StageReads(job.Plan, index) {
 		for _, n := range r.Stages {
-			if model.DividesRecords(r) {
+			if model.DividesRecordsAmongBatches(r) {
 				sum += job.Stages[n].ProgressWeight
 			}
 		}
@@ -172,14 +172,14 @@ func (job *Job) MayReplan() bool {
 	return job.anyIncompleteStage(func(_ int, s *workpb.StagePlan) bool { return s.Replans })
 }
 
-// ValidateTailStages validates the new stages that a replanning stage has returned. It returns an error if the stages
+// ValidateReplannedStages validates the new stages that a replanning stage has returned. It returns an error if the stages
 // in tail can't follow the given stage.
-func (job *Job) ValidateTailStages(index int, tail *workpb.Plan) error {
+func (job *Job) ValidateReplannedStages(index int, tail *workpb.Plan) error {
 	if model.FragmentCount(tail) > 0 || len(tail.Stages) == 0 {
 		return fmt.Errorf("it has %d fragments and %d stages: it needs stages, and can't add fragments",
 			model.FragmentCount(tail), len(tail.Stages))
 	}
-	p := model.WithTailStages(job.Plan, index, tail.Stages)
+	p := model.WithStagesReplacedAfter(job.Plan, index, tail.Stages)
 	if err := model.ValidateStages(p); err != nil {
 		return err
 	}
@@ -197,9 +197,9 @@ func (job *Job) ValidateTailStages(index int, tail *workpb.Plan) error {
 	return nil
 }
 
-// replaceTailStages replaces the stages after the given stage with the stages of tail.
-func (job *Job) replaceTailStages(index int, tail *workpb.Plan) {
-	job.setPlan(model.WithTailStages(job.Plan, index, tail.Stages))
+// installReplannedStages replaces the stages after the given stage with the stages of tail.
+func (job *Job) installReplannedStages(index int, tail *workpb.Plan) {
+	job.setPlan(model.WithStagesReplacedAfter(job.Plan, index, tail.Stages))
 	job.Stages = slices.Clone(job.Stages[:index+1])
 	job.addMissingStages()
 }

@@ -19,7 +19,7 @@ import (
 // it: see snapshot.go and snapshot_decode.go.
 type State struct {
 	FactCount      uint64      // the number of facts applied
-	Terms          []TermStart // the latest terms, ascending
+	LeaderTerms    []TermStart // the latest terms, ascending
 	LastJobID      model.JobID
 	Jobs           []*Job           // sorted by ID
 	SubmissionKeys []*SubmissionKey // submission keys, sorted by job
@@ -30,13 +30,13 @@ type State struct {
 	BannedCredentials []string
 	// WorkerCertificates lists the KnownWorkers that have a certificate, sorted by name.
 	WorkerCertificates []WorkerCertificate
-	// ClockSkew is how far the wall clock is ahead of the ledger's time, as measured at SkewMeasuredAt.
-	ClockSkew      model.Duration
-	SkewMeasuredAt model.Time
-	LeaderLiveness LeaderLiveness
+	// ClockSkew is how far the wall clock is ahead of the ledger's time, as measured at ClockSkewMeasuredAt.
+	ClockSkew           model.Duration
+	ClockSkewMeasuredAt model.Time
+	LeaderLiveness      LeaderLiveness
 
-	jobsByID map[model.JobID]*Job
-	keysByID map[submissionKeyID]*SubmissionKey
+	jobsByID           map[model.JobID]*Job
+	submissionKeysByID map[submissionKeyID]*SubmissionKey
 }
 
 // LeaderLiveness is what the leader records for package election.
@@ -56,7 +56,7 @@ const maxRetainedTerms = 1000
 
 // New returns a state without any job.
 func New() *State {
-	return &State{jobsByID: map[model.JobID]*Job{}, keysByID: map[submissionKeyID]*SubmissionKey{}}
+	return &State{jobsByID: map[model.JobID]*Job{}, submissionKeysByID: map[submissionKeyID]*SubmissionKey{}}
 }
 
 // SubmissionKey makes a job's submission idempotent. A key belongs to one user, and is kept after its job has been
@@ -66,9 +66,9 @@ type SubmissionKey struct {
 	User           string
 	Job            model.JobID
 	JobForgottenAt model.Time // when the job was forgotten; 0 until then
-	// IsTemporary means that the user didn't choose the key. The client generated it, so that the client can safely
+	// IsClientGenerated means that the user didn't choose the key. The client generated it, so that the client can safely
 	// repeat its call.
-	IsTemporary bool
+	IsClientGenerated bool
 	// RequestID and RequestHash are those of the job's first Settings, so no retry changes them. Older logs lack them.
 	RequestID   string
 	RequestHash uint64
@@ -82,23 +82,23 @@ type submissionKeyID struct{ user, name string }
 
 // CurrentTerm returns the latest term that has begun, or 0 if no term has begun.
 func (s *State) CurrentTerm() model.Term {
-	if len(s.Terms) == 0 {
+	if len(s.LeaderTerms) == 0 {
 		return 0
 	}
-	return s.Terms[len(s.Terms)-1].Number
+	return s.LeaderTerms[len(s.LeaderTerms)-1].Number
 }
 
-// HasRequiredFacts reports whether the facts that a lease depends on are in the log. A leader grants
+// HasFactsRequiredByLease reports whether the facts that a lease depends on are in the log. A leader grants
 // leases before their facts are durable, so a failover can lose them.
-func (s *State) HasRequiredFacts(f model.Fence) bool {
+func (s *State) HasFactsRequiredByLease(f model.Fence) bool {
 	// Find the term that followed the lease's term.
-	next, _ := slices.BinarySearchFunc(s.Terms, f.Term+1, func(t TermStart, n model.Term) int { return cmp.Compare(t.Number, n) })
-	if next == len(s.Terms) {
+	next, _ := slices.BinarySearchFunc(s.LeaderTerms, f.Term+1, func(t TermStart, n model.Term) int { return cmp.Compare(t.Number, n) })
+	if next == len(s.LeaderTerms) {
 		return f.RequiredFacts <= s.FactCount
 	}
 
-	isTermForgotten := next == 0 && len(s.Terms) >= maxRetainedTerms
-	return !isTermForgotten && f.RequiredFacts <= s.Terms[next].FactsBefore
+	isTermForgotten := next == 0 && len(s.LeaderTerms) >= maxRetainedTerms
+	return !isTermForgotten && f.RequiredFacts <= s.LeaderTerms[next].FactsBefore
 }
 
 // Job returns a job, or nil if it is unknown.
@@ -106,7 +106,7 @@ func (s *State) Job(id model.JobID) *Job { return s.jobsByID[id] }
 
 // SubmissionKey returns a user's submission key, or nil.
 func (s *State) SubmissionKey(user, name string) *SubmissionKey {
-	return s.keysByID[submissionKeyID{user, name}]
+	return s.submissionKeysByID[submissionKeyID{user, name}]
 }
 
 // IsCordoned reports whether the named worker is cordoned, which means that it gets no new leases.

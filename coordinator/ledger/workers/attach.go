@@ -34,8 +34,8 @@ type Hello struct {
 	SupervisorID uint64
 	// LastCrash describes the worker's last crash under its current supervisor.
 	LastCrash CrashReport
-	// AllocationTimeLeft is the time until the worker's allocation ends; 0 if the allocation has no end.
-	AllocationTimeLeft time.Duration
+	// TimeUntilShutdown is the time until the worker's allocation ends; 0 if the allocation has no end.
+	TimeUntilShutdown time.Duration
 }
 
 // CrashReport describes how a worker's previous process ended.
@@ -44,9 +44,9 @@ type CrashReport struct {
 	Count uint32
 	// Reason is the cause, in words for users.
 	Reason string
-	// WasDeliberate means that the process exited on purpose, because of one attempt. The next process reports the
+	// WasDeliberateExit means that the process exited on purpose, because of one attempt. The next process reports the
 	// outcome of that attempt.
-	WasDeliberate bool
+	WasDeliberateExit bool
 }
 
 // RefusalReason is why a session is refused.
@@ -64,7 +64,7 @@ const (
 // Attach opens a worker's session. If it refuses the session, it returns the reason as a code and as text.
 func (f *Fleet) Attach(hello Hello, cordoned bool, now model.Time) (*Worker, RefusalReason, string) {
 	worker := f.workersByID[hello.ID]
-	isCrashRestart := worker != nil && worker.IsRestartedAs(hello)
+	isCrashRestart := worker != nil && worker.IsReplacedAfterCrashBy(hello)
 	mayConflict := worker != nil && !isCrashRestart
 	addsSession := worker == nil || !worker.IsAttached
 	switch {
@@ -83,13 +83,13 @@ func (f *Fleet) Attach(hello Hello, cordoned bool, now model.Time) (*Worker, Ref
 
 	// These two compare hello with the previous Hello, so they must run before it is replaced.
 	worker.reconcilePreviousSession(hello)
-	worker.recordAllocationEnd(hello, now)
+	worker.recordScheduledShutdown(hello, now)
 	worker.Hello = hello
 
 	worker.IsCordoned = cordoned
 	worker.Slots = min(max(hello.Slots, 1), f.cfg.MaxSlotsPerWorker)
 	worker.IsAttached = true
-	worker.IsExpected = true
+	worker.IsAttachedOrMayReturn = true
 	worker.IsDraining = worker.DrainDeadline > 0
 	worker.isSilent = false
 	worker.isPortClosed = false
@@ -101,7 +101,7 @@ func (f *Fleet) Attach(hello Hello, cordoned bool, now model.Time) (*Worker, Ref
 	worker.LeaseCredit = 0
 	worker.HeartbeatInterval = f.heartbeatInterval()
 
-	f.ReadySetVersion++
+	f.ReadyWorkersVersion++
 	f.reindexWorker(worker)
 	return worker, NotRefused, ""
 }
@@ -112,14 +112,14 @@ func (worker *Worker) reconcilePreviousSession(hello Hello) {
 	isNewProcess := worker.Incarnation != hello.Incarnation
 	if isNewProcess {
 		worker.gossipState = worker.unattachedProcess.gossipStateFor(hello.Incarnation)
-		worker.gossipConflict = gossipConflict{}
+		worker.gossipSessionConflict = gossipSessionConflict{}
 		worker.RefusesShuffleCopies = false
-		if !worker.IsRestartedAs(hello) { // a restart after a crash doesn't end an operator's drain
+		if !worker.IsReplacedAfterCrashBy(hello) { // a restart after a crash doesn't end an operator's drain
 			worker.DrainDeadline = 0
 		}
 	}
 
-	worker.gossipConflict.startedAt = 0
+	worker.gossipSessionConflict.startedAt = 0
 	if worker.unattachedProcess.incarnation <= hello.Incarnation {
 		worker.unattachedProcess = unattachedProcess{}
 	}
@@ -128,23 +128,23 @@ func (worker *Worker) reconcilePreviousSession(hello Hello) {
 		worker.reconnectsSinceHeartbeat++
 	} else {
 		worker.reconnectsSinceHeartbeat = 0
-		worker.missedGrants = 0
-		worker.cooldownEndsAt = 0
+		worker.undeliveredGrants = 0
+		worker.grantLossCooldownEndsAt = 0
 	}
 }
 
-// recordAllocationEnd sets AllocationEndsAt and AllocationLifetime at the start of a session.
-func (worker *Worker) recordAllocationEnd(hello Hello, now model.Time) {
-	if hello.AllocationTimeLeft == 0 {
-		worker.AllocationEndsAt = 0
-		worker.AllocationLifetime = 0
+// recordScheduledShutdown sets ScheduledShutdownAt and ScheduledLifetime at the start of a session.
+func (worker *Worker) recordScheduledShutdown(hello Hello, now model.Time) {
+	if hello.TimeUntilShutdown == 0 {
+		worker.ScheduledShutdownAt = 0
+		worker.ScheduledLifetime = 0
 		return
 	}
 
-	worker.AllocationEndsAt = now.Add(hello.AllocationTimeLeft)
-	isNewAllocation := worker.Session != 0 && worker.Incarnation != hello.Incarnation && !worker.IsRestartedAs(hello)
-	if isNewAllocation || !worker.IsExpected {
-		worker.AllocationLifetime = hello.AllocationTimeLeft
+	worker.ScheduledShutdownAt = now.Add(hello.TimeUntilShutdown)
+	isNewAllocation := worker.Session != 0 && worker.Incarnation != hello.Incarnation && !worker.IsReplacedAfterCrashBy(hello)
+	if isNewAllocation || !worker.IsAttachedOrMayReturn {
+		worker.ScheduledLifetime = hello.TimeUntilShutdown
 	}
 }
 
@@ -167,7 +167,7 @@ func (f *Fleet) isNameInUse(worker *Worker, incarnation uint64, now model.Time) 
 	if !isOtherProcess || hasShutDown || worker.isReportedDead() {
 		return false
 	}
-	return now < worker.silenceDeadline()
+	return now < worker.nextMessageDeadline()
 }
 
 // heartbeatInterval returns the heartbeat interval for a worker that attaches now. The interval grows with the fleet,
@@ -187,8 +187,8 @@ func (f *Fleet) Detach(worker *Worker, now model.Time) {
 	f.reindexWorker(worker)
 }
 
-// IsRestartedAs reports whether the process that sent hello was started to replace the worker's process after a crash.
+// IsReplacedAfterCrashBy reports whether the process that sent hello was started to replace the worker's process after a crash.
 // It tells which process is newer by comparing their crash counts, because clocks can be set back.
-func (worker *Worker) IsRestartedAs(hello Hello) bool {
+func (worker *Worker) IsReplacedAfterCrashBy(hello Hello) bool {
 	return hello.SupervisorID != 0 && hello.SupervisorID == worker.SupervisorID && hello.LastCrash.Count > worker.LastCrash.Count
 }

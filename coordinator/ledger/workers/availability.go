@@ -54,36 +54,36 @@ func (f *Fleet) reindexWorker(worker *Worker) {
 	if isReady {
 		free = worker.FreeSlots()
 	}
-	if isReady != worker.indexedAsReady {
-		worker.indexedAsReady = isReady
-		f.ReadySetVersion++
+	if isReady != worker.wasReadyAtLastReindex {
+		worker.wasReadyAtLastReindex = isReady
+		f.ReadyWorkersVersion++
 	}
-	f.FreeSlots = f.FreeSlots + free - worker.indexedFreeSlots
-	worker.indexedFreeSlots = free
+	f.FreeSlots = f.FreeSlots + free - worker.freeSlotsAtLastReindex
+	worker.freeSlotsAtLastReindex = free
 
 	availability := worker.Availability()
-	if worker.availabilityElement != nil {
-		if worker.indexedAvailability == availability {
+	if worker.availabilityListElement != nil {
+		if worker.availabilityAtLastReindex == availability {
 			return
 		}
-		f.byAvailability[worker.indexedAvailability].Remove(worker.availabilityElement)
+		f.byAvailability[worker.availabilityAtLastReindex].Remove(worker.availabilityListElement)
 	}
 
-	worker.indexedAvailability = availability
+	worker.availabilityAtLastReindex = availability
 	switch {
 	case availability == Unavailable:
-		worker.availabilityElement = nil
+		worker.availabilityListElement = nil
 	case worker.LeaseCount == 0 && worker.FinishedBatches > 0 && !worker.lastAttemptFailed:
-		worker.availabilityElement = f.byAvailability[availability].PushFront(worker)
+		worker.availabilityListElement = f.byAvailability[availability].PushFront(worker)
 	default:
-		worker.availabilityElement = f.byAvailability[availability].PushBack(worker)
+		worker.availabilityListElement = f.byAvailability[availability].PushBack(worker)
 	}
 }
 
-// MoveToBack puts a worker behind the others with the same availability.
-func (f *Fleet) MoveToBack(worker *Worker) {
-	if worker.availabilityElement != nil {
-		f.byAvailability[worker.indexedAvailability].MoveToBack(worker.availabilityElement)
+// MoveToBackOfGrantQueue puts a worker behind the others with the same availability.
+func (f *Fleet) MoveToBackOfGrantQueue(worker *Worker) {
+	if worker.availabilityListElement != nil {
+		f.byAvailability[worker.availabilityAtLastReindex].MoveToBack(worker.availabilityListElement)
 	}
 }
 
@@ -92,9 +92,9 @@ func (f *Fleet) HasFreeGPUWorker() bool {
 	return f.byAvailability[IdleWithGPU].Len()+f.byAvailability[HasFreeSlotWithGPU].Len() > 0
 }
 
-// WithAvailability yields the workers at the given levels of availability, one level after another. The loop body may
+// WorkersWithAvailability yields the workers at the given levels of availability, one level after another. The loop body may
 // move the current worker within its list, or out of it.
-func (f *Fleet) WithAvailability(levels ...Availability) iter.Seq[*Worker] {
+func (f *Fleet) WorkersWithAvailability(levels ...Availability) iter.Seq[*Worker] {
 	return func(yield func(*Worker) bool) {
 		for _, availability := range levels {
 			for e := f.byAvailability[availability].Front(); e != nil; {
@@ -103,7 +103,7 @@ func (f *Fleet) WithAvailability(levels ...Availability) iter.Seq[*Worker] {
 					return
 				}
 				e = next
-				if e != nil && e.Value.(*Worker).availabilityElement != e {
+				if e != nil && e.Value.(*Worker).availabilityListElement != e {
 					e = f.byAvailability[availability].Front() // the next worker has left the list, so start over
 				}
 			}

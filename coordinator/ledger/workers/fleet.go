@@ -31,9 +31,9 @@ type Config struct {
 	HeartbeatInterval time.Duration
 	// ReconnectTimeout is how long a worker may be disconnected before the ledger stops expecting it back.
 	ReconnectTimeout time.Duration
-	// MaxWorkers limits attached workers. MaxSlotsPerWorker and MaxCreditPerWorker limit each worker's slots and
+	// MaxWorkers limits attached workers. MaxSlotsPerWorker and MaxLeaseCreditPerWorker limit each worker's slots and
 	// credit.
-	MaxWorkers, MaxSlotsPerWorker, MaxCreditPerWorker int
+	MaxWorkers, MaxSlotsPerWorker, MaxLeaseCreditPerWorker int
 }
 
 // Fleet holds the known workers. A worker is known if it is attached, was attached recently, or appears in gossip.
@@ -42,9 +42,9 @@ type Fleet struct {
 	workersByID    map[model.WorkerID]*Worker
 	attachedCount  int
 	byAvailability [NumAvailabilities]list.List
-	// ReadySetVersion increases whenever the set of ready workers, their slots or their RefusesShuffleCopies may have
+	// ReadyWorkersVersion increases whenever the set of ready workers, their slots or their RefusesShuffleCopies may have
 	// changed.
-	ReadySetVersion uint64
+	ReadyWorkersVersion uint64
 	// FreeSlots is the number of free slots on ready workers.
 	FreeSlots int
 }
@@ -57,9 +57,9 @@ func NewFleet(cfg Config) *Fleet {
 // Get returns a worker, or nil if it is unknown.
 func (f *Fleet) Get(id model.WorkerID) *Worker { return f.workersByID[id] }
 
-// GetInSession returns the worker with the given ID, if the given session is that worker's current session. Otherwise
+// GetIfSessionIsCurrent returns the worker with the given ID, if the given session is that worker's current session. Otherwise
 // it returns nil.
-func (f *Fleet) GetInSession(id model.WorkerID, session model.SessionID) *Worker {
+func (f *Fleet) GetIfSessionIsCurrent(id model.WorkerID, session model.SessionID) *Worker {
 	if worker := f.workersByID[id]; worker != nil && worker.IsAttached && worker.Session == session {
 		return worker
 	}
@@ -97,7 +97,7 @@ func (f *Fleet) getOrAddWorker(id model.WorkerID) *Worker {
 // ExpectReconnect adds a worker that was attached to the previous leader, and that may reconnect.
 func (f *Fleet) ExpectReconnect(id model.WorkerID, now model.Time) {
 	worker := f.getOrAddWorker(id)
-	worker.IsExpected = true
+	worker.IsAttachedOrMayReturn = true
 	worker.DisconnectedAt = now
 }
 
@@ -108,5 +108,5 @@ func (f *Fleet) Forget(worker *Worker) {
 	if worker.unattachedProcess.isAlive() {
 		f.getOrAddWorker(worker.ID).unattachedProcess = worker.unattachedProcess
 	}
-	f.ReadySetVersion++
+	f.ReadyWorkersVersion++
 }

@@ -21,7 +21,7 @@ func (f *Fleet) RecordGossip(id model.WorkerID, incarnation uint64, state pb.Gos
 	}
 
 	if worker.Session != 0 && incarnation == worker.Incarnation {
-		if !worker.gossipConflict.isGossipIgnored || state == pb.GossipState_GOSSIP_STATE_LEFT {
+		if !worker.gossipSessionConflict.isGossipIgnored || state == pb.GossipState_GOSSIP_STATE_LEFT {
 			worker.gossipState = state
 		}
 		f.reindexWorker(worker)
@@ -38,7 +38,7 @@ func (f *Fleet) RecordGossip(id model.WorkerID, incarnation uint64, state pb.Gos
 		worker.unattachedProcess = unattachedProcess{incarnation: incarnation, gossipState: state}
 	}
 
-	if worker.Session == 0 && !worker.IsExpected && !worker.unattachedProcess.isAlive() {
+	if worker.Session == 0 && !worker.IsAttachedOrMayReturn && !worker.unattachedProcess.isAlive() {
 		delete(f.workersByID, id)
 	}
 	return nil
@@ -78,25 +78,25 @@ func (p unattachedProcess) gossipStateFor(incarnation uint64) pb.GossipState {
 	return pb.GossipState_GOSSIP_STATE_UNSPECIFIED
 }
 
-// gossipConflict tracks a disagreement about a process: gossip suspects that the process is dead, but its session is
+// gossipSessionConflict tracks a disagreement about a process: gossip suspects that the process is dead, but its session is
 // active.
-type gossipConflict struct {
+type gossipSessionConflict struct {
 	startedAt       model.Time // when the disagreement began; 0 if there is none
 	isGossipIgnored bool       // gossip is ignored, unless it reports that the process left
 }
 
-// updateGossipConflict overrules gossip if a worker keeps sending messages although gossip has suspected it for a whole
+// overruleGossipIfSessionIsActive overrules gossip if a worker keeps sending messages although gossip has suspected it for a whole
 // lease period. Gossip's probes can't reach a worker behind NAT or a firewall, so such a worker would otherwise
 // get no leases.
-func (f *Fleet) updateGossipConflict(worker *Worker) {
+func (f *Fleet) overruleGossipIfSessionIsActive(worker *Worker) {
 	switch {
 	case worker.gossipState != pb.GossipState_GOSSIP_STATE_SUSPECT && worker.gossipState != pb.GossipState_GOSSIP_STATE_DEAD:
-		worker.gossipConflict.startedAt = 0
-	case worker.gossipConflict.startedAt == 0:
-		worker.gossipConflict.startedAt = worker.LastMessageAt
-	case worker.LastMessageAt >= worker.gossipConflict.startedAt.Add(f.cfg.LeaseDuration):
+		worker.gossipSessionConflict.startedAt = 0
+	case worker.gossipSessionConflict.startedAt == 0:
+		worker.gossipSessionConflict.startedAt = worker.LastMessageAt
+	case worker.LastMessageAt >= worker.gossipSessionConflict.startedAt.Add(f.cfg.LeaseDuration):
 		worker.gossipState = pb.GossipState_GOSSIP_STATE_UNSPECIFIED
-		worker.gossipConflict.isGossipIgnored = true
+		worker.gossipSessionConflict.isGossipIgnored = true
 		f.reindexWorker(worker)
 	}
 }

@@ -45,7 +45,7 @@ func (worker *Worker) HasLeft() bool {
 // Never.
 func (worker *Worker) NextLivenessCheckAt() model.Time {
 	if worker.IsAttached && isDeadOrLeft(worker.gossipState) {
-		return worker.silenceDeadline()
+		return worker.nextMessageDeadline()
 	}
 	return model.Never
 }
@@ -55,14 +55,14 @@ func (worker *Worker) NextLivenessCheckAt() model.Time {
 // doesn't count, or a short outage would cost running work.
 func (worker *Worker) IsFlapping() bool { return worker.reconnectsSinceHeartbeat > 1 }
 
-// silenceDeadline is when the worker counts as silent: three heartbeat intervals after its last message.
-func (worker *Worker) silenceDeadline() model.Time {
+// nextMessageDeadline is when the worker counts as silent: three heartbeat intervals after its last message.
+func (worker *Worker) nextMessageDeadline() model.Time {
 	return worker.LastMessageAt.Add(3 * worker.HeartbeatInterval)
 }
 
 // HasLiveSession reports whether the worker has a session that has not fallen silent.
 func (worker *Worker) HasLiveSession(now model.Time) bool {
-	return worker.IsAttached && now < worker.silenceDeadline()
+	return worker.IsAttached && now < worker.nextMessageDeadline()
 }
 
 // SessionState returns whether the worker seems alive, judging only by its session.
@@ -72,7 +72,7 @@ func (worker *Worker) SessionState(now model.Time) pb.SessionState {
 		return pb.SessionState_SESSION_STATE_UNSPECIFIED
 	case !worker.IsAttached:
 		return pb.SessionState_SESSION_STATE_BROKEN
-	case worker.isSilent || worker.IsFlapping() || now >= worker.silenceDeadline():
+	case worker.isSilent || worker.IsFlapping() || now >= worker.nextMessageDeadline():
 		return pb.SessionState_SESSION_STATE_SILENT
 	}
 	return pb.SessionState_SESSION_STATE_ALIVE
@@ -82,21 +82,21 @@ func (worker *Worker) SessionState(now model.Time) pb.SessionState {
 func (f *Fleet) RecordHeartbeat(worker *Worker, now model.Time) {
 	worker.LeasesRenewedAt = now
 	worker.reconnectsSinceHeartbeat = 0
-	if now >= worker.cooldownEndsAt {
-		worker.cooldownEndsAt = 0
+	if now >= worker.grantLossCooldownEndsAt {
+		worker.grantLossCooldownEndsAt = 0
 	}
 	f.RecordMessage(worker, now)
 	f.reindexWorker(worker)
 }
 
-// RecordMissedGrant records that a session broke before one of its grants arrived. If that keeps happening, the worker
+// RecordUndeliveredGrant records that a session broke before one of its grants arrived. If that keeps happening, the worker
 // gets no leases for a while. Its heartbeats can't show that it has recovered, because they travel in the other
 // direction.
-func (f *Fleet) RecordMissedGrant(worker *Worker, now model.Time) {
+func (f *Fleet) RecordUndeliveredGrant(worker *Worker, now model.Time) {
 	const suspectAfter, cooldown = 3, time.Minute
-	worker.missedGrants++
-	if worker.missedGrants >= suspectAfter {
-		worker.cooldownEndsAt = now.Add(cooldown)
+	worker.undeliveredGrants++
+	if worker.undeliveredGrants >= suspectAfter {
+		worker.grantLossCooldownEndsAt = now.Add(cooldown)
 		f.reindexWorker(worker)
 	}
 }
@@ -104,7 +104,7 @@ func (f *Fleet) RecordMissedGrant(worker *Worker, now model.Time) {
 // RecordMessage records a message from a worker.
 func (f *Fleet) RecordMessage(worker *Worker, now model.Time) {
 	worker.LastMessageAt = now
-	f.updateGossipConflict(worker)
+	f.overruleGossipIfSessionIsActive(worker)
 	if worker.isSilent {
 		worker.isSilent = false
 		f.reindexWorker(worker)
@@ -120,11 +120,11 @@ func (f *Fleet) MarkSilent(worker *Worker) {
 // MarkPortClosed records that a worker's address refused a connection after its session broke.
 func (f *Fleet) MarkPortClosed(worker *Worker) { worker.isPortClosed = true }
 
-// LivenessReason explains why a worker is suspected or disconnected.
-func (worker *Worker) LivenessReason(now model.Time) string {
+// ReasonSuspectedOrDisconnected explains why a worker is suspected or disconnected.
+func (worker *Worker) ReasonSuspectedOrDisconnected(now model.Time) string {
 	suspected := worker.isSuspectedByGossip()
 	switch {
-	case worker.cooldownEndsAt > 0 && !worker.IsDead(now):
+	case worker.grantLossCooldownEndsAt > 0 && !worker.IsDead(now):
 		return "its leases keep getting lost on the way to it, so its network may be dropping large packets (check the MTU)"
 	case worker.IsFlapping() && !worker.IsDead(now):
 		return "it keeps reconnecting without delivering a heartbeat, so its network may be dropping large packets (check the MTU)"

@@ -11,21 +11,21 @@ import (
 // Worker is the fleet's record of one worker. It counts the worker's leases, but doesn't know what they are for.
 type Worker struct {
 	Hello
-	IsAttached        bool
-	IsExpected        bool // it is attached, or may come back
-	IsCordoned        bool // an operator has stopped new leases for it
-	IsDraining        bool
-	DrainDeadline     model.Time // the deadline of an operator's drain, which may be model.Never; 0 without such a drain
-	AttachedAt        model.Time
-	DisconnectedAt    model.Time // when it disconnected; valid only while it is not attached
-	LastMessageAt     model.Time // the time of its last message
-	LeasesRenewedAt   model.Time // when its leases were last renewed
-	HeartbeatInterval time.Duration
+	IsAttached            bool
+	IsAttachedOrMayReturn bool // it is attached, or may come back
+	IsCordoned            bool // an operator has stopped new leases for it
+	IsDraining            bool
+	DrainDeadline         model.Time // the deadline of an operator's drain, which may be model.Never; 0 without such a drain
+	AttachedAt            model.Time
+	DisconnectedAt        model.Time // when it disconnected; valid only while it is not attached
+	LastMessageAt         model.Time // the time of its last message
+	LeasesRenewedAt       model.Time // when its leases were last renewed
+	HeartbeatInterval     time.Duration
 
-	// AllocationEndsAt is when the worker's allocation ends, or 0 if it has no end. AllocationLifetime is how much time
+	// ScheduledShutdownAt is when the worker's allocation ends, or 0 if it has no end. ScheduledLifetime is how much time
 	// the allocation had left when the worker first attached, or 0 if that happened under an earlier leader.
-	AllocationEndsAt   model.Time
-	AllocationLifetime time.Duration
+	ScheduledShutdownAt model.Time
+	ScheduledLifetime   time.Duration
 
 	LeaseCredit int // how many more leases it will accept
 	LeaseCount  int
@@ -46,26 +46,26 @@ type Worker struct {
 	RefusesShuffleCopies bool
 
 	gossipState              pb.GossipState
-	gossipConflict           gossipConflict
+	gossipSessionConflict    gossipSessionConflict
 	unattachedProcess        unattachedProcess // gossip's report on another process with this worker's name
 	isPortClosed             bool              // its address has refused a connection since its session broke
 	isSilent                 bool              // a lease expired, and no message has come since
 	reconnectsSinceHeartbeat int               // how often its process has attached again since its last heartbeat
-	missedGrants             int               // how many of its sessions have lost a grant since its last outcome
-	cooldownEndsAt           model.Time        // see Fleet.RecordMissedGrant; 0 without a cooldown
+	undeliveredGrants        int               // how many of its sessions have lost a grant since its last outcome
+	grantLossCooldownEndsAt  model.Time        // see Fleet.RecordUndeliveredGrant; 0 without a cooldown
 	lastAttemptFailed        bool              // its last attempt has failed
 
-	indexedAsReady      bool          // the value of IsReady at the last reindex
-	indexedFreeSlots    int           // the number of free slots at the last reindex
-	indexedAvailability Availability  // the worker's availability at the last reindex
-	availabilityElement *list.Element // the worker's element in Fleet.byAvailability, or nil
+	wasReadyAtLastReindex     bool          // the value of IsReady at the last reindex
+	freeSlotsAtLastReindex    int           // the number of free slots at the last reindex
+	availabilityAtLastReindex Availability  // the worker's availability at the last reindex
+	availabilityListElement   *list.Element // the worker's element in Fleet.byAvailability, or nil
 }
 
 // State returns the worker's state as users see it. If several states apply, it returns the first one in the switch
 // below.
 func (worker *Worker) State() pb.WorkerState {
 	switch {
-	case worker.Session == 0 && !worker.IsExpected && worker.unattachedProcess.isAlive():
+	case worker.Session == 0 && !worker.IsAttachedOrMayReturn && worker.unattachedProcess.isAlive():
 		return pb.WorkerState_WORKER_STATE_UNATTACHED
 	case !worker.IsAttached:
 		return pb.WorkerState_WORKER_STATE_DISCONNECTED
@@ -73,7 +73,7 @@ func (worker *Worker) State() pb.WorkerState {
 		return pb.WorkerState_WORKER_STATE_DRAINING
 	case worker.IsCordoned:
 		return pb.WorkerState_WORKER_STATE_CORDONED
-	case worker.isSilent || worker.IsFlapping() || worker.cooldownEndsAt > 0 || worker.isSuspectedByGossip():
+	case worker.isSilent || worker.IsFlapping() || worker.grantLossCooldownEndsAt > 0 || worker.isSuspectedByGossip():
 		return pb.WorkerState_WORKER_STATE_SUSPECTED
 	}
 	return pb.WorkerState_WORKER_STATE_READY
@@ -83,7 +83,7 @@ func (worker *Worker) State() pb.WorkerState {
 func (f *Fleet) SetRefusesShuffleCopies(worker *Worker, refuses bool) {
 	if worker.RefusesShuffleCopies != refuses {
 		worker.RefusesShuffleCopies = refuses
-		f.ReadySetVersion++
+		f.ReadyWorkersVersion++
 	}
 }
 
@@ -99,10 +99,10 @@ func (f *Fleet) MarkDraining(worker *Worker) {
 	f.reindexWorker(worker)
 }
 
-// AddCredit lets a worker take more leases. It also sets Worker.MaxPrefetchDuration, which limits the duration of the
+// AddLeaseCredit lets a worker take more leases. It also sets Worker.MaxPrefetchDuration, which limits the duration of the
 // leases that may be queued at the worker.
-func (f *Fleet) AddCredit(worker *Worker, credit int, maxQueuedDuration time.Duration) {
-	worker.LeaseCredit = min(worker.LeaseCredit+credit, f.cfg.MaxCreditPerWorker)
+func (f *Fleet) AddLeaseCredit(worker *Worker, credit int, maxQueuedDuration time.Duration) {
+	worker.LeaseCredit = min(worker.LeaseCredit+credit, f.cfg.MaxLeaseCreditPerWorker)
 	worker.MaxPrefetchDuration = maxQueuedDuration
 	f.reindexWorker(worker)
 }
@@ -130,13 +130,13 @@ func (worker *Worker) FreeSlots() int { return max(worker.Slots-worker.LeasedSlo
 // RecordFailure records a failed attempt.
 func (f *Fleet) RecordFailure(worker *Worker) {
 	worker.FailedAttempts++
-	worker.missedGrants = 0
+	worker.undeliveredGrants = 0
 	worker.lastAttemptFailed = true
 }
 
 // RecordSuccess records a finished batch.
 func (f *Fleet) RecordSuccess(worker *Worker) {
 	worker.FinishedBatches++
-	worker.missedGrants = 0
+	worker.undeliveredGrants = 0
 	worker.lastAttemptFailed = false
 }

@@ -18,7 +18,7 @@ func TestLiveness_ActiveSessionOverridesGossip(t *testing.T) {
 		t.Helper()
 		f.RecordGossip("w", worker.Incarnation, o)
 		f.RecordMessage(worker, second*model.Time(time.Second))
-		if worker.indexedAsReady != ready {
+		if worker.wasReadyAtLastReindex != ready {
 			t.Errorf("at %d s the worker is %v", second, worker.State())
 		}
 	}

@@ -9,7 +9,7 @@ import (
 //
 //  1. WantsSnapshot reports that a snapshot is due, and the caller responds with RequestSnapshot.
 //  2. The leader closes its current draft entry. That entry is the snapshot point.
-//  3. Once the snapshot point is durable, orderSnapshotSave has the snapshot written in the background.
+//  3. Once the snapshot point is durable, requestSnapshotWrite has the snapshot written in the background.
 //  4. handleSnapshotSaved orders the deletion of the objects that the previous snapshot covers.
 
 const (
@@ -52,9 +52,9 @@ type compactionState struct {
 	snapshotsSinceLastFact int  // the number of snapshots since the last fact was appended
 }
 
-// nextReclaimSnapshotAt returns when the next snapshot should be written to free space in a nearly full store. It
+// nextSnapshotToFreeSpaceAt returns when the next snapshot should be written to free space in a nearly full store. It
 // returns false if no such snapshot is needed.
-func (c *compactionState) nextReclaimSnapshotAt() (Time, bool) {
+func (c *compactionState) nextSnapshotToFreeSpaceAt() (Time, bool) {
 	interval := minReclaimInterval + Time(c.snapshotStateBytes/reclaimBytesPerSecond)*time.Second
 	isNeeded := c.isStoreNearlyFull && c.snapshotsSinceLastFact < retainedSnapshots
 	return c.lastSnapshotAttemptAt + interval, isNeeded
@@ -75,7 +75,7 @@ func (c *compactionState) recordWriteLatency(latency time.Duration) {
 // much larger than that snapshot, would take long to read, or take space that is needed.
 func (m *Machine) WantsSnapshot() bool {
 	c := &m.compaction
-	reclaimAt, needsReclaim := c.nextReclaimSnapshotAt()
+	reclaimAt, needsReclaim := c.nextSnapshotToFreeSpaceAt()
 	switch {
 	case m.phase != phaseLeading || c.isSnapshotPending:
 		return false
@@ -92,8 +92,8 @@ func (m *Machine) WantsSnapshot() bool {
 	return c.bytesSinceSnapshot >= maxLogBytes || writeTime >= maxWriteTimeSinceSnapshot
 }
 
-// orderSnapshotSave issues the order to write a snapshot at the current entry.
-func (m *Machine) orderSnapshotSave(encodeState func() []byte) {
+// requestSnapshotWrite issues the order to write a snapshot at the current entry.
+func (m *Machine) requestSnapshotWrite(encodeState func() []byte) {
 	c := &m.compaction
 	c.pendingSnapshot = m.cursor.SnapshotRef()
 	c.coveredByPendingSnapshot.bytes = c.bytesSinceSnapshot

@@ -24,7 +24,7 @@ const (
 
 // followerState is a machine's state while it follows the log.
 type followerState struct {
-	fetchWindow       int           // how many entries to read at once
+	entriesPerFetch   int           // how many entries to read at once
 	isLogEndConfirmed bool          // a listing has confirmed the log's end since the last restart
 	emptyPollCount    int           // how often the next entry was missing
 	snapshotToLoad    SnapshotRef   // the snapshot that is being read
@@ -34,16 +34,16 @@ type followerState struct {
 	ownTermStartEntry EntryNumber
 	damageState       // unlike the other fields, this survives a restart
 
-	lastReadAt    Time // when a read last succeeded
-	leaderSilence Time // see Machine.LeaderSilence
+	lastReadAt            Time // when a read last succeeded
+	timeWithoutNewEntries Time // see Machine.LeaderSilence
 }
 
 // damageState is what a machine knows about objects that it could not use.
 type damageState struct {
-	suspectEntry     EntryNumber   // the entry that caused the last restart
-	blockedEntry     EntryNumber   // the entry at which LogDamaged was reported; 0 if there is none
-	suspectSnapshot  SnapshotRef   // the last snapshot that seemed damaged, and is read a second time
-	corruptSnapshots []SnapshotRef // snapshots that were damaged in both reads
+	possiblyCorruptEntry    EntryNumber   // the entry that caused the last restart
+	reportedCorruptEntry    EntryNumber   // the entry at which LogDamaged was reported; 0 if there is none
+	possiblyCorruptSnapshot SnapshotRef   // the last snapshot that seemed damaged, and is read a second time
+	corruptSnapshots        []SnapshotRef // snapshots that were damaged in both reads
 }
 
 var (
@@ -51,8 +51,8 @@ var (
 	errLastSnapshotDamaged = errors.New("it is damaged, and the entries that it covers are gone")
 )
 
-// restartReplica discards the replica, and looks for a snapshot.
-func (m *Machine) restartReplica() {
+// discardAndReloadReplica discards the replica, and looks for a snapshot.
+func (m *Machine) discardAndReloadReplica() {
 	m.phase = phaseFindingSnapshot
 	m.follower = followerState{damageState: m.follower.damageState}
 }
@@ -70,7 +70,7 @@ func (m *Machine) handleLogListed(listing LogListed) {
 	case phaseConfirmingLogEnd:
 		m.diagnoseMissingEntry(listing)
 	case phaseVerifyingTerm:
-		m.verifyTermStart(listing)
+		m.verifyOwnTermStartEntry(listing)
 	}
 }
 
@@ -117,8 +117,8 @@ func (m *Machine) handleSnapshotLoaded(result SnapshotLoaded) {
 	switch {
 	case err == nil:
 		m.restoreSnapshot(s)
-	case f.suspectSnapshot != f.snapshotToLoad: // read the snapshot once more, in case it was corrupted in transit
-		f.suspectSnapshot = f.snapshotToLoad
+	case f.possiblyCorruptSnapshot != f.snapshotToLoad: // read the snapshot once more, in case it was corrupted in transit
+		f.possiblyCorruptSnapshot = f.snapshotToLoad
 	default:
 		m.notify(DamagedSnapshotSkipped{Err: fmt.Errorf("%s: %w", f.snapshotToLoad.ObjectName(), err)})
 		f.corruptSnapshots = append(f.corruptSnapshots, f.snapshotToLoad)
@@ -130,9 +130,9 @@ func (m *Machine) handleSnapshotLoaded(result SnapshotLoaded) {
 func (m *Machine) restoreSnapshot(s *Snapshot) {
 	m.cursor = s.Cursor
 	m.phase = phaseFollowing
-	m.follower.fetchWindow = 1
+	m.follower.entriesPerFetch = 1
 	m.follower.snapshotPoints = nil
-	m.follower.leaderSilence = 0
+	m.follower.timeWithoutNewEntries = 0
 	m.compaction = compactionState{lastSnapshot: s.SnapshotRef(), snapshotStateBytes: len(s.State)}
 
 	m.resumeIfPastDamage()
@@ -166,12 +166,12 @@ func (m *Machine) applyFetchedEntries(result EntriesFetched) {
 	}
 
 	switch {
-	case len(result.Entries) < m.follower.fetchWindow:
+	case len(result.Entries) < m.follower.entriesPerFetch:
 		m.handleMissingEntry()
 	case totalBytes < MaxEntryBytes: // catching up on small entries, so read more of them at once
-		m.follower.fetchWindow = min(2*m.follower.fetchWindow, maxFetchWindow)
+		m.follower.entriesPerFetch = min(2*m.follower.entriesPerFetch, maxEntriesPerFetch)
 	default:
-		m.follower.fetchWindow = 1
+		m.follower.entriesPerFetch = 1
 	}
 }
 
@@ -218,9 +218,9 @@ func (m *Machine) recordSnapshotPoint() {
 // leader wrote in place of a deleted entry. If the same entry fails again after the restart, it is reported as damaged.
 func (m *Machine) handleInvalidEntry(err error) {
 	n := m.cursor.Number + 1
-	if m.follower.suspectEntry != n {
-		m.restartReplica()
-		m.follower.suspectEntry = n
+	if m.follower.possiblyCorruptEntry != n {
+		m.discardAndReloadReplica()
+		m.follower.possiblyCorruptEntry = n
 		return
 	}
 	m.phase = phaseConfirmingLogEnd
@@ -230,8 +230,8 @@ func (m *Machine) handleInvalidEntry(err error) {
 // blockOnDamage pauses the machine because a damaged or missing object keeps it from reaching the next entry. It
 // reports the damage only once.
 func (m *Machine) blockOnDamage(object string, err error) {
-	if n := m.cursor.Number + 1; m.follower.blockedEntry != n {
-		m.follower.blockedEntry = n
+	if n := m.cursor.Number + 1; m.follower.reportedCorruptEntry != n {
+		m.follower.reportedCorruptEntry = n
 		m.notify(LogDamaged{Err: fmt.Errorf("%s: %w", object, err)})
 	}
 	m.backOff(err)
@@ -239,8 +239,8 @@ func (m *Machine) blockOnDamage(object string, err error) {
 
 // resumeIfPastDamage emits LogResumed once the machine has got past the damaged entry that blocked it.
 func (m *Machine) resumeIfPastDamage() {
-	if f := &m.follower; f.blockedEntry != 0 && m.cursor.Number >= f.blockedEntry {
-		f.blockedEntry = 0
+	if f := &m.follower; f.reportedCorruptEntry != 0 && m.cursor.Number >= f.reportedCorruptEntry {
+		f.reportedCorruptEntry = 0
 		m.notify(LogResumed{})
 	}
 }
@@ -249,7 +249,7 @@ func (m *Machine) resumeIfPastDamage() {
 // deleted after a snapshot, or it is lost.
 func (m *Machine) handleMissingEntry() {
 	f := &m.follower
-	f.fetchWindow = 1
+	f.entriesPerFetch = 1
 	f.emptyPollCount++
 
 	// This machine has begun a term, but the entries before that term were deleted. So it can't lead.
@@ -290,7 +290,7 @@ func (m *Machine) diagnoseMissingEntry(listing LogListed) {
 // term has not begun yet, it starts a campaign. Otherwise the machine waits for the next entry.
 func (m *Machine) campaignOrWait() {
 	isTermTaken := m.wantedTerm != 0 && m.cursor.Term >= m.wantedTerm
-	isChallengeOutdated := m.lastEntryAtChallenge != 0 && m.cursor.Number != m.lastEntryAtChallenge
+	isChallengeOutdated := m.lastEntryAtTakeoverRequest != 0 && m.cursor.Number != m.lastEntryAtTakeoverRequest
 	if m.wantsLeadership && (isTermTaken || isChallengeOutdated) {
 		m.stepDown()
 	}

@@ -30,7 +30,7 @@ func encodeEntry(e *Entry) []byte {
 	for _, f := range e.Facts {
 		d.appendFact(f)
 	}
-	d.seal(e)
+	d.writeHeaderAndChecksum(e)
 	return d.data
 }
 

@@ -25,24 +25,24 @@ func (m *Machine) nextHeartbeatAt() (Time, bool) {
 }
 
 // LeaderSilence returns how long a follower has watched the log without finding a new entry.
-func (m *Machine) LeaderSilence() time.Duration { return m.follower.leaderSilence }
+func (m *Machine) LeaderSilence() time.Duration { return m.follower.timeWithoutNewEntries }
 
 // updateLeaderSilence is called after each successful read of the log. Only such reads prove silence, so a long gap
 // between two of them counts as a single interval. If the store was unavailable to everybody, the leader thus has time
 // to write again.
 func (m *Machine) updateLeaderSilence(newEntries int) {
 	f := &m.follower
-	f.leaderSilence += min(m.now-f.lastReadAt, HeartbeatInterval)
+	f.timeWithoutNewEntries += min(m.now-f.lastReadAt, HeartbeatInterval)
 	f.lastReadAt = m.now
 	if newEntries > 0 {
-		f.leaderSilence = 0
+		f.timeWithoutNewEntries = 0
 		f.emptyPollCount = 0
 	}
 }
 
-// ChallengeLeader is like RequestLeadership for the next term, but gives up with Deposed if the log has an entry that
+// TakeOverIfLogUnchanged is like RequestLeadership for the next term, but gives up with Deposed if the log has an entry that
 // this machine has not read yet. The caller can then judge the leader again.
-func (m *Machine) ChallengeLeader() {
+func (m *Machine) TakeOverIfLogUnchanged() {
 	m.RequestLeadership(m.cursor.Term + 1)
-	m.lastEntryAtChallenge = m.cursor.Number
+	m.lastEntryAtTakeoverRequest = m.cursor.Number
 }

@@ -2,7 +2,7 @@ package consensus
 
 import "testing"
 
-func TestHeartbeats_PauseInFullStoreWithoutSnapshots(t *testing.T) {
+func TestHeartbeats_PauseIfStoreIsNearlyFullAndNotCompacted(t *testing.T) {
 	for lowSpace, want := range map[bool]EntryNumber{false: 100, true: 2 * minEntriesToReclaim} {
 		m := New(Config{WriterAddress: "c1"})
 		m.becomeLeader()
@@ -18,11 +18,11 @@ func TestHeartbeats_PauseInFullStoreWithoutSnapshots(t *testing.T) {
 	}
 }
 
-func TestChallenge_EndsIfLeaderHasWritten(t *testing.T) {
+func TestTakeover_IsAbandonedIfLeaderHasWritten(t *testing.T) {
 	for hasWritten, want := range map[bool]phase{false: phaseCampaigning, true: phaseFollowing} {
 		m := New(Config{WriterAddress: "c2"})
 		m.restoreSnapshot(&Snapshot{Cursor: Cursor{Number: 1, Term: 1, Leader: "c1"}})
-		m.ChallengeLeader()
+		m.TakeOverIfLogUnchanged()
 		if hasWritten {
 			m.Step(0, EntriesFetched{Entries: [][]byte{encodeEntry(&Entry{Number: 2, Term: 1, WriterAddress: "c1"})}})
 		}

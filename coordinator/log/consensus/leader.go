@@ -10,7 +10,7 @@ import (
 // This file writes the log. To become the leader, a machine that has read to the log's end takes three steps:
 //
 //  1. startCampaign writes the entry that begins its term.
-//  2. verifyTermStart checks that this entry is part of the log's real history.
+//  2. verifyOwnTermStartEntry checks that this entry is part of the log's real history.
 //  3. becomeLeader runs once the replica has caught up to that entry.
 //
 // The leader collects facts in drafts, which are entries that are not written yet, and writes one draft at a time. A
@@ -22,11 +22,11 @@ const maxDraftBytes = MaxFactBytes + 1<<10
 
 // writerState is a machine's state while it leads or campaigns.
 type writerState struct {
-	inFlightDraft   *draftEntry // the entry being written; later drafts wait for its result
-	writeStartedAt  Time
-	needsReadBack   bool          // the write's result is unknown, so the entry must be read back
-	queuedDrafts    []*draftEntry // the entries that wait to be written; the last one collects new facts
-	lastDraftNumber EntryNumber   // the entry number of the last draft
+	inFlightDraft        *draftEntry // the entry being written; later drafts wait for its result
+	writeStartedAt       Time
+	isWriteResultUnknown bool          // the write's result is unknown, so the entry must be read back
+	queuedDrafts         []*draftEntry // the entries that wait to be written; the last one collects new facts
+	lastDraftNumber      EntryNumber   // the entry number of the last draft
 
 	heartbeatsEnabled bool
 	lastWriteEndedAt  Time // when the last write ended
@@ -40,7 +40,7 @@ func (m *Machine) RequestLeadership(term Term) {
 	}
 	m.wantsLeadership = true
 	m.wantedTerm = term
-	m.lastEntryAtChallenge = 0
+	m.lastEntryAtTakeoverRequest = 0
 	m.CheckForNewEntries()
 }
 
@@ -115,7 +115,7 @@ func (m *Machine) startCampaign() {
 
 	d := newDraftEntry(m.cursor.Number+1, m.config.WriterAddress)
 	d.appendFact(name[:])
-	d.seal(m.buildEntryHeader(d, KindTermStart, max(m.wantedTerm, m.cursor.Term+1)))
+	d.writeHeaderAndChecksum(m.buildEntryHeader(d, KindTermStart, max(m.wantedTerm, m.cursor.Term+1)))
 	m.writer = writerState{inFlightDraft: d, writeStartedAt: m.now}
 	m.phase = phaseCampaigning
 }
@@ -131,9 +131,9 @@ func (m *Machine) buildEntryHeader(d *draftEntry, kind EntryKind, term Term) *En
 	}
 }
 
-// issueWriteOrder issues the next order for the current draft. The order creates the entry, or reads it back if the
+// requestEntryWrite issues the next order for the current draft. The order creates the entry, or reads it back if the
 // result of the last write is unknown.
-func (m *Machine) issueWriteOrder() {
+func (m *Machine) requestEntryWrite() {
 	w := &m.writer
 	if at, ok := m.nextHeartbeatAt(); ok && m.now >= at {
 		m.ensureDraft(0)
@@ -147,10 +147,10 @@ func (m *Machine) issueWriteOrder() {
 
 	switch {
 	case w.inFlightDraft == nil: // nothing to write
-	case w.needsReadBack:
-		m.issueOrder(FetchEntries{From: w.inFlightDraft.number, Count: 1})
+	case w.isWriteResultUnknown:
+		m.requestStoreOperation(FetchEntries{From: w.inFlightDraft.number, Count: 1})
 	default:
-		m.issueOrder(CreateEntry{Number: w.inFlightDraft.number, Data: w.inFlightDraft.data})
+		m.requestStoreOperation(CreateEntry{Number: w.inFlightDraft.number, Data: w.inFlightDraft.data})
 	}
 }
 
@@ -161,7 +161,7 @@ func (m *Machine) sealDraft(d *draftEntry) {
 	}
 	header := m.buildEntryHeader(d, kind, m.cursor.Term)
 	header.HistoryChecksum = m.cursor.HistoryChecksum
-	d.seal(header)
+	d.writeHeaderAndChecksum(header)
 }
 
 func (m *Machine) handleEntryCreated(result EntryCreated) {
@@ -171,13 +171,13 @@ func (m *Machine) handleEntryCreated(result EntryCreated) {
 		return
 	}
 	m.lastStoreErr = result.Err
-	m.writer.needsReadBack = true
+	m.writer.isWriteResultUnknown = true
 }
 
-// handleReadBack handles an entry that was read back after a write with an unknown result. It compares the bytes to
+// resolveUncertainWrite handles an entry that was read back after a write with an unknown result. It compares the bytes to
 // find out whether this machine or another coordinator wrote the entry.
-func (m *Machine) handleReadBack(result EntriesFetched) {
-	m.writer.needsReadBack = false
+func (m *Machine) resolveUncertainWrite(result EntriesFetched) {
+	m.writer.isWriteResultUnknown = false
 	switch {
 	case result.Err != nil || len(result.Entries) == 0:
 		m.backOff(cmp.Or(result.Err, m.lastStoreErr)) // pause, and then write the same bytes again
@@ -206,7 +206,7 @@ func (m *Machine) handleWriteSucceeded() {
 
 	m.notify(EntryDurable{d.number})
 	if d.isSnapshotPoint {
-		m.orderSnapshotSave(d.encodeState)
+		m.requestSnapshotWrite(d.encodeState)
 	}
 }
 
@@ -220,7 +220,7 @@ func (m *Machine) handleWriteConflict() {
 		m.phase = phaseFollowing // a candidate has applied no facts of its own, so it needs no restart
 		return
 	}
-	m.restartReplica()
+	m.discardAndReloadReplica()
 }
 
 // stepDown stops leading or campaigning.
@@ -234,17 +234,17 @@ func (m *Machine) stepDown() {
 	m.compaction.isSnapshotPending = false
 }
 
-// verifyTermStart checks that the entry that began this machine's term is part of the log's real history. A machine
+// verifyOwnTermStartEntry checks that the entry that began this machine's term is part of the log's real history. A machine
 // that was paused may have written that entry in place of a deleted entry. A later snapshot reveals this, and the
 // machine then gives up. If the entry is valid but the replica has diverged, the machine restores the newest snapshot
 // and leads from there.
-func (m *Machine) verifyTermStart(listing LogListed) {
+func (m *Machine) verifyOwnTermStartEntry(listing LogListed) {
 	own := m.writer.inFlightDraft
 	newest := listing.newestSnapshot()
 	switch {
 	case newest.Number >= own.number: // the entry is stale, as its number was compacted
 		m.stepDown()
-		m.restartReplica()
+		m.discardAndReloadReplica()
 	case listing.NextEntry != 0: // another coordinator has already taken over
 		m.stepDown()
 		m.phase = phaseFollowing

@@ -34,9 +34,9 @@ const (
 	// StoreStallTimeout is how long the store may fail before StoreStalled is reported.
 	StoreStallTimeout = 5 * time.Second
 
-	minBackoff     = 20 * time.Millisecond // the first pause before a retry; it doubles up to maxBackoff
-	maxBackoff     = HeartbeatInterval / 2
-	maxFetchWindow = 16 // the maximum number of entries that are read at once
+	minBackoff         = 20 * time.Millisecond // the first pause before a retry; it doubles up to maxBackoff
+	maxBackoff         = HeartbeatInterval / 2
+	maxEntriesPerFetch = 16 // the maximum number of entries that are read at once
 )
 
 // Config holds a machine's settings.
@@ -68,9 +68,9 @@ type Machine struct {
 	phase  phase
 	cursor Cursor // the last entry that was read or written
 
-	hasOrderInFlight bool          // an order is outstanding, and the machine waits for its result
-	nextOrderAt      Time          // the earliest time for the next order
-	backoffDelay     time.Duration // the length of the last backoff pause
+	hasStoreOperationInFlight bool          // an order is outstanding, and the machine waits for its result
+	nextStoreOperationAt      Time          // the earliest time for the next order
+	backoffDelay              time.Duration // the length of the last backoff pause
 
 	// isAwaitingStore means that the machine is waiting for a successful result from the store. That wait began at
 	// storeWaitStartedAt.
@@ -79,12 +79,12 @@ type Machine struct {
 	isStoreStalled     bool
 	lastStoreErr       error // the store's last error
 
-	follower             followerState
-	wantsLeadership      bool
-	wantedTerm           Term        // the term that RequestLeadership specified; 0 means the next term
-	lastEntryAtChallenge EntryNumber // the last entry that was read before ChallengeLeader; otherwise 0
-	writer               writerState
-	compaction           compactionState
+	follower                   followerState
+	wantsLeadership            bool
+	wantedTerm                 Term        // the term that RequestLeadership specified; 0 means the next term
+	lastEntryAtTakeoverRequest EntryNumber // the last entry that was read before TakeOverIfLogUnchanged; otherwise 0
+	writer                     writerState
+	compaction                 compactionState
 
 	orders        []Order
 	notifications []Notification
@@ -101,8 +101,8 @@ func (m *Machine) Step(now Time, result StoreResult) ([]Order, []Notification) {
 	m.notifications = m.notifications[:0]
 
 	m.handleStoreResult(result)
-	m.reportStallIfOverdue()
-	m.issueNextOrder()
+	m.reportStoreStallIfOverdue()
+	m.requestNextStoreOperation()
 	return m.orders, m.notifications
 }
 
@@ -117,13 +117,13 @@ func (m *Machine) handleStoreResult(result StoreResult) {
 		return
 	}
 
-	m.hasOrderInFlight = false
+	m.hasStoreOperationInFlight = false
 	switch result := result.(type) {
 	case EntryCreated:
 		m.handleEntryCreated(result)
 	case EntriesFetched:
 		if m.phase == phaseCampaigning || m.phase == phaseLeading {
-			m.handleReadBack(result)
+			m.resolveUncertainWrite(result)
 		} else {
 			m.applyFetchedEntries(result)
 		}
@@ -134,28 +134,28 @@ func (m *Machine) handleStoreResult(result StoreResult) {
 	}
 }
 
-// issueNextOrder issues the order for the current phase, unless an order is outstanding or the machine is backing off.
-func (m *Machine) issueNextOrder() {
-	if m.hasOrderInFlight || m.now < m.nextOrderAt {
+// requestNextStoreOperation issues the order for the current phase, unless an order is outstanding or the machine is backing off.
+func (m *Machine) requestNextStoreOperation() {
+	if m.hasStoreOperationInFlight || m.now < m.nextStoreOperationAt {
 		return
 	}
 
 	switch m.phase {
 	case phaseFindingSnapshot, phaseConfirmingLogEnd:
-		m.issueOrder(ListLog{AfterEntry: m.cursor.Number})
+		m.requestStoreOperation(ListLog{AfterEntry: m.cursor.Number})
 	case phaseVerifyingTerm:
-		m.issueOrder(ListLog{AfterEntry: m.writer.inFlightDraft.number})
+		m.requestStoreOperation(ListLog{AfterEntry: m.writer.inFlightDraft.number})
 	case phaseLoadingSnapshot:
-		m.issueOrder(LoadSnapshot{Snapshot: m.follower.snapshotToLoad})
+		m.requestStoreOperation(LoadSnapshot{Snapshot: m.follower.snapshotToLoad})
 	case phaseFollowing:
-		m.issueOrder(FetchEntries{From: m.cursor.Number + 1, Count: m.follower.fetchWindow})
+		m.requestStoreOperation(FetchEntries{From: m.cursor.Number + 1, Count: m.follower.entriesPerFetch})
 	case phaseCampaigning, phaseLeading:
-		m.issueWriteOrder()
+		m.requestEntryWrite()
 	}
 }
 
-func (m *Machine) issueOrder(o Order) {
-	m.hasOrderInFlight = true
+func (m *Machine) requestStoreOperation(o Order) {
+	m.hasStoreOperationInFlight = true
 	m.orders = append(m.orders, o)
 	if !m.isAwaitingStore {
 		m.isAwaitingStore = true
@@ -165,8 +165,8 @@ func (m *Machine) issueOrder(o Order) {
 
 func (m *Machine) notify(n Notification) { m.notifications = append(m.notifications, n) }
 
-// reportStallIfOverdue reports StoreStalled when a result from the store has been outstanding for too long.
-func (m *Machine) reportStallIfOverdue() {
+// reportStoreStallIfOverdue reports StoreStalled when a result from the store has been outstanding for too long.
+func (m *Machine) reportStoreStallIfOverdue() {
 	isOverdue := m.isAwaitingStore && m.now >= m.storeWaitStartedAt+StoreStallTimeout
 	if !isOverdue || m.isStoreStalled {
 		return
@@ -186,9 +186,9 @@ func (m *Machine) recordStoreSuccess() {
 	m.lastStoreErr = nil
 	if m.isStoreStalled {
 		m.isStoreStalled = false
-		// LogResumed also cancels any earlier LogDamaged. Reset blockedEntry, so that remaining damage
+		// LogResumed also cancels any earlier LogDamaged. Reset reportedCorruptEntry, so that remaining damage
 		// is reported again.
-		m.follower.blockedEntry = 0
+		m.follower.reportedCorruptEntry = 0
 		m.notify(LogResumed{})
 	}
 }
@@ -197,7 +197,7 @@ func (m *Machine) recordStoreSuccess() {
 func (m *Machine) backOff(err error) {
 	m.lastStoreErr = err
 	m.backoffDelay = min(max(2*m.backoffDelay, minBackoff), maxBackoff)
-	m.nextOrderAt = m.now + m.backoffDelay
+	m.nextStoreOperationAt = m.now + m.backoffDelay
 }
 
 // delayNextPoll backs off although the store has not failed, because there is nothing to read yet.
@@ -207,7 +207,7 @@ func (m *Machine) delayNextPoll() { m.backOff(nil) }
 // entry, and a follower reads at once.
 func (m *Machine) CheckForNewEntries() {
 	m.backoffDelay = 0
-	m.nextOrderAt = 0
+	m.nextStoreOperationAt = 0
 	if m.phase == phaseLeading {
 		m.ensureDraft(0)
 	}
@@ -220,13 +220,13 @@ func (m *Machine) Position() (LogName, EntryNumber) { return m.cursor.LogName, m
 func (m *Machine) NextStepAt() (Time, bool) {
 	const never = Time(math.MaxInt64)
 	due := never
-	if !m.hasOrderInFlight && m.nextOrderAt > m.now {
-		due = m.nextOrderAt
+	if !m.hasStoreOperationInFlight && m.nextStoreOperationAt > m.now {
+		due = m.nextStoreOperationAt
 	}
 	if m.isAwaitingStore && !m.isStoreStalled {
 		due = min(due, m.storeWaitStartedAt+StoreStallTimeout)
 	}
-	if at, ok := m.compaction.nextReclaimSnapshotAt(); ok && at > m.now {
+	if at, ok := m.compaction.nextSnapshotToFreeSpaceAt(); ok && at > m.now {
 		due = min(due, at)
 	}
 	if at, ok := m.nextHeartbeatAt(); ok {

@@ -31,7 +31,9 @@ func TestStaleTermEntry_DivergedReplicaRestoresBeforeLeading(t *testing.T) {
 	lead(a)
 	await("a leads", func() bool { return a.isLeader })
 	deferOrder(a)
-	await("all follow", func() bool { return w.replicasAgree() && !b.machine.hasOrderInFlight && !c.machine.hasOrderInFlight })
+	await("all follow", func() bool {
+		return w.replicasAgree() && !b.machine.hasStoreOperationInFlight && !c.machine.hasStoreOperationInFlight
+	})
 	b.paused, c.paused = true, true
 	a.appendFacts(1)
 	a.machine.RequestSnapshot(stateEncoder(a.facts))

@@ -216,7 +216,7 @@ func (m *keyMaker) checkExisting(name string) {
 	if m.err != nil || m.renewErr != nil || m.options.name == "" {
 		return
 	}
-	if _, err := identity.OpenReloader(mtls.FilesIn(m.folder, name)); err != nil {
+	if _, err := identity.OpenCertReloader(mtls.FilesIn(m.folder, name)); err != nil {
 		m.err = fmt.Errorf("%w\nThe existing certificate is unusable. Move it and its key away, then run the command again", err)
 	}
 }

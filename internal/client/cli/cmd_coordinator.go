@@ -119,15 +119,15 @@ func (o *coordinatorOptions) jobFlags(f settings.Flags) {
 	c.MaxEndedJobs = defaults.MaxEndedJobs
 	c.MaxJobs = defaults.MaxLiveJobs
 	c.MaxUploadBytes = coordinator.DefaultMaxUploadBytes
-	c.WorkerWaitTimeout = defaults.UnschedulableTimeout
+	c.NoEligibleWorkerTimeout = defaults.UnschedulableTimeout
 	f.Duration(&c.JobRetention, "keep-for", "", time.Millisecond, "how long to keep a job and its result after the job ends, unless it was submitted with --keep or is a failed stream; a job that can be retried stays for at least 7d")
 	f.Count(&c.MaxEndedJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting jobs submitted with --keep")
 	f.Count(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of unfinished jobs; one user can use at most half of the capacity that other users leave free")
 	f.Bytes(&c.MaxMemoryBytes, "max-memory", "70% of free memory", 64<<20, "memory for requests, jobs and results; one user can use at most half of the memory that other users leave free")
 	f.Bytes(&c.MaxUploadBytes, "max-upload", "", 1, "the maximum size of a job's uploaded files")
-	f.Choice((*string)(&c.Access), "access", "own", "with TLS, the access that users have to other users' jobs",
+	f.Choice((*string)(&c.JobAccess), "access", "own", "with TLS, the access that users have to other users' jobs",
 		string(coordinator.AccessOwn), string(coordinator.AccessRead), string(coordinator.AccessAll))
-	f.Duration(&c.WorkerWaitTimeout, "wait-for-worker", "", time.Second, "fail a job if no worker is able to run it for this long")
+	f.Duration(&c.NoEligibleWorkerTimeout, "wait-for-worker", "", time.Second, "fail a job if no worker is able to run it for this long")
 	f.Duration(&c.MaxBatchTime, "max-batch-time", "no limit", time.Millisecond, "stop any batch that runs longer than this, regardless of its job's --timeout")
 	f.Pairs(&o.quotas, "quota", "user=slots", "limit the slots that a user can use at once; * means every other user", func(user, slots string) error {
 		if n, err := strconv.Atoi(slots); err != nil || n < 1 {
@@ -145,7 +145,7 @@ func (o *coordinatorOptions) workerFlags(f settings.Flags) {
 	c.MaxSessions = defaults.Fleet.MaxWorkers
 	f.Duration(&c.LeaseDuration, "lease", "", 100*time.Millisecond, "reassign a batch if its worker sends no heartbeat for this long")
 	f.Duration(&c.HeartbeatInterval, "heartbeat", "1s, or a third of --lease", 10*time.Millisecond, "how often workers send a heartbeat")
-	f.Duration(&c.WorkerGoneTimeout, "worker-gone", "30s, or three times --lease", time.Millisecond, "treat a worker as gone after it is disconnected for this long")
+	f.Duration(&c.WorkerReconnectTimeout, "worker-gone", "30s, or three times --lease", time.Millisecond, "treat a worker as gone after it is disconnected for this long")
 	f.Duration(&c.TargetBatchTime, "target-lease", "", time.Millisecond, "size batches so that each takes about this long")
 	f.Count(&c.MaxSessions, "max-workers", "", 1, "the maximum number of workers")
 }
@@ -179,13 +179,13 @@ func (o *coordinatorOptions) finish() error {
 	if c.Coordinator.MaxMemoryBytes == 0 {
 		c.Coordinator.MaxMemoryBytes = embedded.FreeMemory()
 	}
-	c.Coordinator.Quotas = map[string]int{}
+	c.Coordinator.SlotQuotasByUser = map[string]int{}
 	for user, slots := range o.quotas {
 		n, _ := strconv.Atoi(slots) // already validated when --quota was parsed
 		if user == "*" {
-			c.Coordinator.DefaultQuota = n
+			c.Coordinator.DefaultSlotQuota = n
 		} else {
-			c.Coordinator.Quotas[user] = n
+			c.Coordinator.SlotQuotasByUser[user] = n
 		}
 	}
 	return nil
@@ -199,8 +199,8 @@ func (o *coordinatorOptions) checkTimes() error {
 		return usage("--heartbeat %s is more than a third of --lease %s: two lost heartbeats would end a lease",
 			jobspec.FormatDuration(c.HeartbeatInterval), jobspec.FormatDuration(c.LeaseDuration))
 	}
-	if c.WorkerGoneTimeout > 0 && c.WorkerGoneTimeout < c.LeaseDuration {
-		return usage("--worker-gone %s is less than --lease %s", jobspec.FormatDuration(c.WorkerGoneTimeout), jobspec.FormatDuration(c.LeaseDuration))
+	if c.WorkerReconnectTimeout > 0 && c.WorkerReconnectTimeout < c.LeaseDuration {
+		return usage("--worker-gone %s is less than --lease %s", jobspec.FormatDuration(c.WorkerReconnectTimeout), jobspec.FormatDuration(c.LeaseDuration))
 	}
 	return nil
 }

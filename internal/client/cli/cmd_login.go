@@ -73,7 +73,7 @@ func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
 	}
 	token, err := identity.ParseToken(text)
 	if err == nil {
-		err = token.RequirePromisedRole(identity.Client, identity.Operator)
+		err = token.RequireGrantsRole(identity.Client, identity.Operator)
 	}
 	if err != nil {
 		return usage("%w", err)

@@ -110,7 +110,7 @@ func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(co
 		if !conn.tls.Set() {
 			return usage("a pool needs an operator's certificate for %s: use millrace login, or --pki", conn.server)
 		}
-		keeper, err := identity.OpenReloader(conn.tls)
+		keeper, err := identity.OpenCertReloader(conn.tls)
 		if err == nil {
 			err = keeper.RequireOwnRole(identity.Operator)
 		}

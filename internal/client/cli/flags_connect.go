@@ -94,7 +94,7 @@ func (conn *connection) isForeign(job *pb.Job) bool {
 	if !conn.tls.Set() {
 		return false
 	}
-	keeper, err := identity.OpenReloader(conn.tls)
+	keeper, err := identity.OpenCertReloader(conn.tls)
 	return err != nil || keeper.CommonName() != job.GetUser()
 }
 

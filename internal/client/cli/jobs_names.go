@@ -139,7 +139,7 @@ func (p *places) clusterJobsNamed(ctx context.Context, word string, receipts []*
 // user returns the name in the connection's certificate, or the login name if there is none.
 func (conn *connection) user() string {
 	if conn.tls.Set() {
-		if keeper, err := identity.OpenReloader(conn.tls); err == nil {
+		if keeper, err := identity.OpenCertReloader(conn.tls); err == nil {
 			return keeper.CommonName()
 		}
 	}

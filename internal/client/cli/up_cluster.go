@@ -53,7 +53,7 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 		conn: &connection{Client: client, server: at.Local, tls: folder.operator()}, user: o.owner(), owner: o.owner(),
 		greeting: ownGreeting(o, folder, at), metrics: s.TelemetryServer().MetricsAddr(),
 		renew: func() error {
-			return identity.RenewLocallyIfDue(folder.operator(), identity.CAFilesIn(folder.keys()).Key)
+			return identity.RenewWithCAKeyIfDue(folder.operator(), identity.CAFilesIn(folder.keys()).Key)
 		},
 	})
 	client.Close()

@@ -59,7 +59,7 @@ func (o *runOptions) useHosts(spec *pb.JobSpec) (err error) {
 func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) error {
 	gpus, err := gpu.Find(c.GPUDevices)
 	if err == nil {
-		err = c.Supervisor.ReportStarted(s)
+		err = c.Supervisor.ReportStartupComplete(s)
 	}
 	if err != nil {
 		return failed(err)
@@ -74,7 +74,7 @@ func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) err
 		}
 		stop()
 	}()
-	var arrivals agent.ActivityTracker
+	var arrivals agent.ConnActivityTracker
 	dial := func(string) (agent.Conn, error) {
 		return arrivals.NewClient("passthrough:///origin", insecure.NewCredentials(), grpc.WithContextDialer(c.DialTunnel),
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes)))

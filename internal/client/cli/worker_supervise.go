@@ -64,7 +64,7 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 		return err
 	}
 	a.drains.Store(true)
-	r, err := server.Reserve(ctx, *c)
+	r, err := server.ReserveResources(ctx, *c)
 	if err != nil {
 		return startError(ctx, err)
 	}
@@ -82,10 +82,10 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 	reserve := memoryReserve(c.MemoryBytes)
 	status, err := supervisor.Run(supervisor.Config{
 		ChildSettings: childSettings{*c, a.command, a.level, a.logFormat, a.json}, InheritedFiles: files,
-		MaxMemoryBytes:   c.MemoryBytes + reserve,
-		MemoryLimitLabel: fmt.Sprintf("its --max-memory of %d MiB plus a reserve of %d MiB", c.MemoryBytes>>20, reserve>>20),
-		RestartTimeout:   c.IdleExit,
-		DrainRequested:   ctx.Done(), StopRequested: a.stopNow.Done(), KillRequested: tunnel.kill, Logger: logger.With("worker", c.Name),
+		MaxMemoryBytes:         c.MemoryBytes + reserve,
+		MemoryLimitDescription: fmt.Sprintf("its --max-memory of %d MiB plus a reserve of %d MiB", c.MemoryBytes>>20, reserve>>20),
+		RestartTimeout:         c.IdleExit,
+		DrainRequested:         ctx.Done(), StopRequested: a.stopNow.Done(), KillRequested: tunnel.kill, Logger: logger.With("worker", c.Name),
 	})
 	if err != nil {
 		// Remove leftover temporary files now, because no further child will start and do so.
@@ -155,7 +155,7 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 		saving.Lock()
 		defer saving.Unlock()
 		change()
-		_ = child.ReportStarted(s) // can't fail: these settings were encoded before
+		_ = child.ReportStartupComplete(s) // can't fail: these settings were encoded before
 	}
 	c.OnHomeChanged = func(home server.HomeCluster) { saveForNextChild(func() { s.Worker.Home = home }) }
 	// Save renewed keys for the next child. It may be unable to get new keys, because the token may have expired
@@ -178,7 +178,7 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	}
 	// Save the actual addresses. If port 0 selected a free port, the next child then uses the same port.
 	s.Worker.Watch = telemetry.ListenAddresses{Metrics: watched.MetricsAddr(), Profiles: watched.ProfilesAddr()}
-	if err = child.ReportStarted(s); err == nil && child.PreviousCrash == nil {
+	if err = child.ReportStartupComplete(s); err == nil && child.PreviousCrash == nil {
 		err = a.printStartupValues([]startupValue{{"name", w.Name()}, {"gossip", w.GossipAddr()}, {"metrics", s.Worker.Watch.Metrics}, {"pprof", s.Worker.Watch.Profiles}})
 	}
 	if err != nil {

@@ -178,7 +178,7 @@ func Start(config Config) (*Cluster, error) {
 	coordinatorConfig := coordinator.Config{
 		Logger: config.Logger, InProcessWorker: true, Cores: config.Cores, MaxRetainedResultBytes: config.RetainBytes,
 		PreloadedJob: config.Shows,
-		JobIDPrefix:  strings.TrimSuffix(config.JobID, "1"), JobRetention: KeepFor, WorkerWaitTimeout: config.WaitForWorker,
+		JobIDPrefix:  strings.TrimSuffix(config.JobID, "1"), JobRetention: KeepFor, NoEligibleWorkerTimeout: config.WaitForWorker,
 		// Use the job's ID as the address. A coordinator that continues the job then has the same address as the
 		// previous leader, and so can take over without waiting.
 		Address: cmp.Or(config.JobID, "run-"+rand.Text()),
@@ -189,7 +189,7 @@ func Start(config Config) (*Cluster, error) {
 		// Protect the leases with a random key. Otherwise a remote host could forge the outcome of the job's
 		// commit.
 		keys := [][]byte{[]byte(rand.Text())}
-		coordinatorConfig.LeaseKeys = func() [][]byte { return keys }
+		coordinatorConfig.LeaseSigningKeys = func() [][]byte { return keys }
 	}
 	if config.Logged {
 		c.persist(&coordinatorConfig)
@@ -238,7 +238,7 @@ func (c *Cluster) listen(socket string) {
 
 // Stored returns the job that remains after the cluster was closed, or nil if there is none. Some of the job's
 // objects may be in Config.OutputDir.
-func (c *Cluster) Stored() *coordinator.StoredJob { return c.coordinator.AwaitStoredJob() }
+func (c *Cluster) Stored() *coordinator.StoredJob { return c.coordinator.AwaitStopAndGetJob() }
 
 // keepsFiles reports whether the worker must leave the job's uncommitted output files in place when it stops.
 func (c *Cluster) keepsFiles() bool {
@@ -273,7 +273,7 @@ func (c *Cluster) startHosts(config Config) (err error) {
 	hosts := *config.Origin
 	hosts.Output = func(entry *pb.LogEntry) {
 		// The job's number is always 1, because this cluster runs only one job.
-		c.hostLogs.AppendForwarded(1, entry)
+		c.hostLogs.AppendForOtherWorker(1, entry)
 		if config.ProgramOutput != nil {
 			config.ProgramOutput(entry)
 		}
@@ -296,7 +296,7 @@ func addScratchStore(config *Config) error {
 // persist configures the coordinator to keep its job log in the store. The cluster stops if another
 // process takes that log over, or if the log is damaged.
 func (c *Cluster) persist(config *coordinator.Config) {
-	config.Durable = true
+	config.HasDurableLog = true
 	config.OnLeadershipChange = func(term uint64, _ gossip.LogName) {
 		if term == 0 {
 			c.cancel(ErrTakenOver)

@@ -165,7 +165,7 @@ func (r *Journal) finishRelease(ctx context.Context) error {
 func (r *Journal) release(ctx context.Context, stored *coordinator.StoredJob, keepsResult bool) error {
 	left := r.discardOutput(ctx, stored)
 	if stored != nil {
-		if err := stored.ForgetBatches(ctx, keepsResult); err != nil {
+		if err := stored.DiscardRetryData(ctx, keepsResult); err != nil {
 			return err
 		}
 		if err := stored.Save(ctx, r.Objects()); err != nil {

@@ -30,7 +30,7 @@ func (r *Journal) diedInCommit(ctx context.Context) bool {
 		return false
 	}
 	stored, _ := r.Stored(ctx) // ignore the error, because a job with a damaged log is never retried
-	return stored != nil && stored.MayHaveCommitted()
+	return stored != nil && stored.MayHaveCommittedOutput()
 }
 
 // Supersede is called after a job has committed its output. It marks as not retriable the incomplete jobs whose

@@ -269,7 +269,7 @@ func (s *Server) permit(ctx context.Context, op remote.Op, object string, lease 
 	if lease != nil && lease.GetWorker() != s.caller(ctx).worker {
 		return errOthersLease
 	}
-	return s.coordinator.AuthorizeHost(ctx, op, object, lease)
+	return s.coordinator.AuthorizeHostStoreAccess(ctx, op, object, lease)
 }
 
 // checkReader authorizes a host's read from another host.
@@ -277,7 +277,7 @@ func (s *Server) checkReader(ctx context.Context, r *workpb.CheckReaderRequest) 
 	if r.GetLease().GetWorker() != r.GetCertificateName() || r.GetLease().GetFence() == nil {
 		return errOthersLease
 	}
-	return s.coordinator.AuthorizeHost(ctx, remote.Read, r.GetName(), r.GetLease())
+	return s.coordinator.AuthorizeHostStoreAccess(ctx, remote.Read, r.GetName(), r.GetLease())
 }
 
 // Tell implements OriginService.

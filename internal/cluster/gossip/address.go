@@ -54,7 +54,7 @@ func (r Resolver) advertisedHost(ctx context.Context, advertise, bind string, jo
 		return "", err
 	}
 	for _, seed := range seeds {
-		if a, ok := r.localAddressForRoute(ctx, seed); ok {
+		if a, ok := r.sourceAddressToSeed(ctx, seed); ok {
 			return a.String(), nil
 		}
 	}
@@ -145,9 +145,9 @@ func isWildcard(host string) bool {
 	return host == "" || err == nil && a.IsUnspecified()
 }
 
-// localAddressForRoute returns the local address of the kernel's route to a seed. Dialing a UDP socket selects
+// sourceAddressToSeed returns the local address of the kernel's route to a seed. Dialing a UDP socket selects
 // the route without sending a packet.
-func (r Resolver) localAddressForRoute(ctx context.Context, seed seedTarget) (netip.Addr, bool) {
+func (r Resolver) sourceAddressToSeed(ctx context.Context, seed seedTarget) (netip.Addr, bool) {
 	found, _ := r.Resolve(ctx, seed.host)
 	for _, a := range found {
 		c, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(netip.AddrPortFrom(a, seed.port)))

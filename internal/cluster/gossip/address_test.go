@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-func TestAdvertisedHost_PrefersAdvertiseThenBindThenRoute(t *testing.T) {
+func TestAdvertisedHost_PrefersFlagsOverRouteToSeed(t *testing.T) {
 	var resolve Resolver = func(_ context.Context, host string) ([]netip.Addr, error) {
 		if host == "here.example" {
 			return []netip.Addr{netip.MustParseAddr("::ffff:127.0.0.9")}, nil

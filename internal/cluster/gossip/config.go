@@ -29,8 +29,8 @@ type Config struct {
 	// SeedAddresses lists the seed members as "host:port". A host name stands for all addresses that it resolves to,
 	// and is resolved again periodically.
 	SeedAddresses []string
-	// WorksWithoutGossip means that the member also works without gossip. Unreachable seeds are then logged only once.
-	WorksWithoutGossip bool
+	// IsGossipOptional means that the member also works without gossip. Unreachable seeds are then logged only once.
+	IsGossipOptional bool
 	// KeyFile is the path of the cluster's key file. Without it, gossip is neither encrypted nor
 	// authenticated.
 	KeyFile string
@@ -81,8 +81,8 @@ func (c Config) validate() error {
 func (c Config) toMember(term uint64, log LogName) Member {
 	return Member{
 		Role:          c.Role,
-		Term:          term,
-		LogName:       log,
+		LeaderTerm:    term,
+		LeaderLogName: log,
 		GRPCAddresses: c.GRPCAddresses,
 		Slots:         c.Slots,
 		Zone:          c.Zone,

@@ -9,11 +9,17 @@ type memberlistDelegate struct{ gossip *Gossip }
 // NodeMeta returns this member's encoded metadata.
 func (d memberlistDelegate) NodeMeta(int) []byte { return *d.gossip.encodedMetadata.Load() }
 
-func (d memberlistDelegate) NotifyJoin(*memberlist.Node) { trySignal(d.gossip.memberChanged) }
+func (d memberlistDelegate) NotifyJoin(*memberlist.Node) {
+	signalWithoutBlocking(d.gossip.memberChanged)
+}
 
-func (d memberlistDelegate) NotifyLeave(*memberlist.Node) { trySignal(d.gossip.memberChanged) }
+func (d memberlistDelegate) NotifyLeave(*memberlist.Node) {
+	signalWithoutBlocking(d.gossip.memberChanged)
+}
 
-func (d memberlistDelegate) NotifyUpdate(*memberlist.Node) { trySignal(d.gossip.memberChanged) }
+func (d memberlistDelegate) NotifyUpdate(*memberlist.Node) {
+	signalWithoutBlocking(d.gossip.memberChanged)
+}
 
 // Millrace gossips nothing but metadata, so the remaining methods of memberlist.Delegate do nothing.
 
@@ -25,8 +31,8 @@ func (d memberlistDelegate) LocalState(bool) []byte { return nil }
 
 func (d memberlistDelegate) MergeRemoteState([]byte, bool) {}
 
-// trySignal signals a channel without blocking.
-func trySignal(c chan struct{}) {
+// signalWithoutBlocking signals a channel without blocking.
+func signalWithoutBlocking(c chan struct{}) {
 	select {
 	case c <- struct{}{}:
 	default:

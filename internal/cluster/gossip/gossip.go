@@ -45,18 +45,18 @@ const packetLabel = "millrace/1"
 
 // Gossip is this process's membership in the cluster.
 type Gossip struct {
-	config          Config
-	timing          timingProfile
-	memberlist      *memberlist.Memberlist
-	stateReader     *memberStateReader
-	encodedMetadata atomic.Pointer[[]byte] // this member's encoded metadata
-	members         memberTable
-	keys            *KeyFile // nil without keys
-	warningLimit    connlimit.LogLimit
-	log             *slog.Logger
-	ownAddresses    []netip.AddrPort // the advertised address, then the bound one
-	memberChanged   chan struct{}    // signals that a member joined, left or changed
-	memberDeparted  chan struct{}    // signals that a member died or left
+	config            Config
+	timing            timingProfile
+	memberlist        *memberlist.Memberlist
+	memberStateReader *memberStateReader
+	encodedMetadata   atomic.Pointer[[]byte] // this member's encoded metadata
+	members           memberTable
+	keys              *KeyFile // nil without keys
+	warningLogLimit   connlimit.LogLimit
+	logger            *slog.Logger
+	ownAddresses      []netip.AddrPort // the advertised address, then the bound one
+	memberChanged     chan struct{}    // signals that a member joined, left or changed
+	memberDeparted    chan struct{}    // signals that a member died or left
 
 	resolvedSeeds atomic.Value // a []netip.AddrPort; see Seeds
 	hasJoined     atomic.Bool  // see HasJoined
@@ -80,15 +80,15 @@ func Start(ctx context.Context, c Config) (*Gossip, error) {
 
 	g := &Gossip{
 		config:         c,
-		log:            cmp.Or(c.Logger, slog.Default()),
+		logger:         cmp.Or(c.Logger, slog.Default()),
 		memberChanged:  make(chan struct{}, 1),
 		memberDeparted: make(chan struct{}, 1),
 	}
 	g.encodedMetadata.Store(&meta)
 	if c.KeyFile != "" {
-		g.keys, err = OpenKeyFile("gossip", c.KeyFile, g.log)
+		g.keys, err = OpenKeyFile("gossip", c.KeyFile, g.logger)
 	} else if c.ReadKeys != nil {
-		g.keys, err = newKeyFile("gossip", "", c.ReadKeys, g.log)
+		g.keys, err = newKeyFile("gossip", "", c.ReadKeys, g.logger)
 	}
 	if err != nil {
 		return nil, err
@@ -119,7 +119,7 @@ func (g *Gossip) startMemberlist(ctx context.Context) error {
 			return err
 		}
 	}
-	t := newTransport(g.lifetime, sockets, g.config.RequireSameUser, g.log)
+	t := newTransport(g.lifetime, sockets, g.config.RequireSameUser, g.logger)
 	port := sockets.port()
 	advertised = netip.AddrPortFrom(advertised.Addr(), cmp.Or(advertised.Port(), port))
 	g.ownAddresses = []netip.AddrPort{advertised, netip.AddrPortFrom(bind.Addr(), port)}
@@ -145,7 +145,7 @@ func (g *Gossip) startMemberlist(ctx context.Context) error {
 		return fmt.Errorf("gossip: %w", err)
 	}
 
-	g.stateReader, err = newMemberStateReader(t, c.Keyring)
+	g.memberStateReader, err = newMemberStateReader(t, c.Keyring)
 	if err != nil {
 		g.memberlist.Shutdown() //nolint:errcheck // err is the cause
 		return fmt.Errorf("gossip: %w", err)
@@ -160,7 +160,7 @@ func (g *Gossip) Run(ctx context.Context) error {
 	defer context.AfterFunc(ctx, g.stop)()
 
 	seeds, _ := parseSeedTargets(g.config.SeedAddresses) // Start has validated the addresses
-	joiner := &seedJoiner{Gossip: g, seedTargets: seeds, lastContactAt: make(map[netip.AddrPort]time.Time)}
+	joiner := &seedJoiner{Gossip: g, configuredSeeds: seeds, lastContactAt: make(map[netip.AddrPort]time.Time)}
 	var work sync.WaitGroup
 	work.Go(func() { joiner.run(g.lifetime) })
 	if g.keys != nil {
@@ -205,14 +205,14 @@ func (g *Gossip) refreshMembers() {
 		return
 	}
 
-	nodes, err := g.stateReader.readNodes()
+	nodes, err := g.memberStateReader.readNodes()
 	if err != nil {
 		g.warnRateLimited("can't read the gossip member list", "error", err.Error())
 		return
 	}
-	anyDeparted := g.members.update(g.decodeMembers(nodes), g.log)
+	anyDeparted := g.members.update(g.decodeMembers(nodes), g.logger)
 	if anyDeparted {
-		trySignal(g.memberDeparted)
+		signalWithoutBlocking(g.memberDeparted)
 	}
 }
 
@@ -310,6 +310,6 @@ func (g *Gossip) close() error {
 	}
 	g.closed = true
 	g.stop()
-	g.stateReader.close()
+	g.memberStateReader.close()
 	return g.memberlist.Shutdown()
 }

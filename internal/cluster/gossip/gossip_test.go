@@ -96,7 +96,7 @@ func (l *logBuffer) Write(b []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lines = append(l.lines, string(b))
-	trySignal(l.changed)
+	signalWithoutBlocking(l.changed)
 	return len(b), nil
 }
 
@@ -164,7 +164,9 @@ func TestMembership_PropagatesLeaderTerm(t *testing.T) {
 	for _, term := range []uint64{7, 0} {
 		log := LogName{byte(term)}
 		a.AnnounceLeadership(term, log)
-		b.awaitChange(fmt.Sprintf("a leads in term %d", term), func(m Member) bool { return m.Name == "a" && m.State == Alive && m.Term == term && m.LogName == log })
+		b.awaitChange(fmt.Sprintf("a leads in term %d", term), func(m Member) bool {
+			return m.Name == "a" && m.State == Alive && m.LeaderTerm == term && m.LeaderLogName == log
+		})
 	}
 }
 
@@ -222,7 +224,7 @@ func TestJoin_ResolvesSeedNamesRepeatedly(t *testing.T) {
 	resolve := func(_ context.Context, host string) ([]netip.Addr, error) {
 		mu.Lock()
 		defer mu.Unlock()
-		trySignal(asked)
+		signalWithoutBlocking(asked)
 		if host != "fleet.example" || len(resolved) == 0 {
 			return nil, errors.New("no such host")
 		}

@@ -26,10 +26,10 @@ const (
 // not know that it was declared dead. Being contacted gives it the chance to refute that.
 type seedJoiner struct {
 	*Gossip
-	seedTargets      []seedTarget
+	configuredSeeds  []seedTarget
 	lastContactAt    map[netip.AddrPort]time.Time // only for addresses whose latest contact succeeded
 	backoff          time.Duration                // the previous backoff
-	hasLoggedFailure bool                         // a failed join has been logged; used only with Config.WorksWithoutGossip
+	hasLoggedFailure bool                         // a failed join has been logged; used only with Config.IsGossipOptional
 }
 
 // run calls runJoinRound repeatedly until ctx is done. The next round starts early if a member dies or leaves.
@@ -60,7 +60,7 @@ func (j *seedJoiner) runJoinRound(ctx context.Context) time.Duration {
 		j.hasJoined.Store(true)
 	}
 
-	connected := anyAlive(alive) || len(j.seedTargets) == 0
+	connected := anyAlive(alive) || len(j.configuredSeeds) == 0
 	anySeedNeedsRetry := slices.ContainsFunc(seeds, func(a netip.AddrPort) bool { return j.needsQuickRetry(a, alive) })
 	reachedAllSeeds := allResolved && !anySeedNeedsRetry
 	switch {
@@ -97,7 +97,7 @@ func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d/2+1) }
 // reports whether all names resolved, and removes every other address from lastContactAt.
 func (j *seedJoiner) resolveSeeds(ctx context.Context) (seeds []netip.AddrPort, allResolved bool) {
 	allResolved = true
-	for _, t := range j.seedTargets {
+	for _, t := range j.configuredSeeds {
 		addrs, err := j.config.Resolver.Resolve(ctx, t.host)
 		if err != nil || len(addrs) == 0 {
 			allResolved = false
@@ -136,16 +136,16 @@ func (j *seedJoiner) needsQuickRetry(a netip.AddrPort, alive map[string]bool) bo
 	return !isAlive && (known || !answered)
 }
 
-// contactKind says why addresses are being contacted.
-type contactKind int
+// contactReason says why addresses are being contacted.
+type contactReason int
 
 const (
-	contactSeeds       contactKind = iota // a success counts as joining the cluster, and a failure is logged
-	contactDeadMembers                    // a failure is expected
+	contactSeeds       contactReason = iota // a success counts as joining the cluster, and a failure is logged
+	contactDeadMembers                      // a failure is expected
 )
 
 // contactMembers exchanges member lists with the given addresses, several at a time, and records which have answered.
-func (j *seedJoiner) contactMembers(ctx context.Context, addresses []netip.AddrPort, kind contactKind) {
+func (j *seedJoiner) contactMembers(ctx context.Context, addresses []netip.AddrPort, kind contactReason) {
 	errs := make([]error, len(addresses))
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentJoins)
@@ -180,11 +180,11 @@ func (j *seedJoiner) logJoinFailure(a netip.AddrPort, err error) {
 
 	member := fmt.Sprintf("%s: %s", a, explainJoinError(a.String(), err.Error()))
 	switch {
-	case !j.config.WorksWithoutGossip:
+	case !j.config.IsGossipOptional:
 		j.warnRateLimited("cannot join", "member", member)
 	case !j.hasLoggedFailure:
 		j.hasLoggedFailure = true
-		j.log.Info("gossip gets no answer; the worker can do without it", "member", member)
+		j.logger.Info("gossip gets no answer; the worker can do without it", "member", member)
 	}
 }
 

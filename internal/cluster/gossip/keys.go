@@ -30,12 +30,12 @@ const (
 
 // KeyFile is a file of keys, one per line, that can change while the process runs.
 type KeyFile struct {
-	purposeLabel   string // "gossip" or "lease", for messages
-	path           string // empty for keys in memory
-	readContent    func() ([]byte, error)
-	keyring        *memberlist.Keyring
-	log            *slog.Logger
-	lastReadResult string // the content and the error of the last read
+	purposeLabel        string // "gossip" or "lease", for messages
+	path                string // empty for keys in memory
+	readContent         func() ([]byte, error)
+	keyring             *memberlist.Keyring
+	logger              *slog.Logger
+	lastContentAndError string // the content and the error of the last read
 }
 
 // OpenKeyFile reads a key file. The purpose names the file in messages.
@@ -44,7 +44,7 @@ func OpenKeyFile(purpose, path string, log *slog.Logger) (*KeyFile, error) {
 }
 
 func newKeyFile(purpose, path string, read func() ([]byte, error), log *slog.Logger) (*KeyFile, error) {
-	f := &KeyFile{purposeLabel: purpose, path: path, readContent: read, keyring: &memberlist.Keyring{}, log: log}
+	f := &KeyFile{purposeLabel: purpose, path: path, readContent: read, keyring: &memberlist.Keyring{}, logger: log}
 	if _, err := f.loadIfChanged(); err != nil {
 		return nil, fmt.Errorf("%s key file %s: %w", purpose, path, err)
 	}
@@ -77,9 +77,9 @@ func (f *KeyFile) reloadAndLog() {
 	changed, err := f.loadIfChanged()
 	switch {
 	case changed && err != nil:
-		f.log.Error(f.purposeLabel+" keys not changed", "file", f.path, "error", err)
+		f.logger.Error(f.purposeLabel+" keys not changed", "file", f.path, "error", err)
 	case changed:
-		f.log.Info(f.purposeLabel+" keys changed", "file", f.path, "keys", len(f.Keys()))
+		f.logger.Info(f.purposeLabel+" keys changed", "file", f.path, "keys", len(f.Keys()))
 	}
 }
 
@@ -88,14 +88,14 @@ func (f *KeyFile) reloadAndLog() {
 func (f *KeyFile) loadIfChanged() (changed bool, err error) {
 	text, err := f.readContent()
 	result := fmt.Sprint(string(text), err) // includes the error, so that a persistent failure is logged only once
-	changed = result != f.lastReadResult
-	f.lastReadResult = result
+	changed = result != f.lastContentAndError
+	f.lastContentAndError = result
 	if !changed || err != nil {
 		return changed, err
 	}
 
 	if info, err := os.Stat(f.path); err == nil && info.Mode().Perm()&groupOrOtherAccess != 0 {
-		f.log.Warn(f.purposeLabel+" key file can be read by others: chmod 600", "file", f.path)
+		f.logger.Warn(f.purposeLabel+" key file can be read by others: chmod 600", "file", f.path)
 	}
 
 	keys, err := parseKeys(text)

@@ -26,7 +26,7 @@ func (l memberlistLogWriter) Write(line []byte) (int, error) {
 	if advice, ok := explainKeyError(text); ok {
 		l.warnRateLimited(advice, "from", parseSenderHost(text))
 	} else {
-		l.log.Debug("gossip", "says", text)
+		l.logger.Debug("gossip", "says", text)
 	}
 	return len(line), nil
 }
@@ -75,7 +75,7 @@ func explainJoinError(member, message string) string {
 
 // warnRateLimited logs each warning at most once a minute for each peer.
 func (g *Gossip) warnRateLimited(message, peerAttrKey, peer string) {
-	if _, ok := g.warningLimit.Allow(message+peer, time.Now()); ok {
-		g.log.Warn(message, peerAttrKey, peer)
+	if _, ok := g.warningLogLimit.Allow(message+peer, time.Now()); ok {
+		g.logger.Warn(message, peerAttrKey, peer)
 	}
 }

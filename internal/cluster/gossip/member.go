@@ -52,10 +52,10 @@ type Member struct {
 	Incarnation uint64
 	// Role is Coordinator or Worker.
 	Role Role
-	// Term is the term in which a coordinator is the leader, or 0 if it isn't.
-	Term uint64
-	// LogName names the log that a coordinator leads. It is zero if Term is 0.
-	LogName LogName
+	// LeaderTerm is the term in which a coordinator is the leader, or 0 if it isn't.
+	LeaderTerm uint64
+	// LeaderLogName names the log that a coordinator leads. It is zero if Term is 0.
+	LeaderLogName LogName
 	// GRPCAddresses are the "host:port" addresses of a coordinator's gRPC server, best first.
 	GRPCAddresses []string
 	// GossipAddress is the member's gossip address as "host:port".

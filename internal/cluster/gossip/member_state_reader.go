@@ -22,8 +22,8 @@ const pipeLogMarker = "from=pipe"
 
 // memberStateReader reads this process's member list, including the state of each member.
 type memberStateReader struct {
-	memberlist    *memberlist.Memberlist
-	capturedNodes []*memberlist.Node // set by NotifyMerge, during a call of readNodes
+	memberlist         *memberlist.Memberlist
+	nodesFromLastMerge []*memberlist.Node // set by NotifyMerge, during a call of readNodes
 }
 
 var (
@@ -57,18 +57,18 @@ func newMemberStateReader(localTransport *transport, keys *memberlist.Keyring) (
 
 // readNodes returns the current list. It is not safe for concurrent use.
 func (r *memberStateReader) readNodes() ([]*memberlist.Node, error) {
-	r.capturedNodes = nil
+	r.nodesFromLastMerge = nil
 	_, err := r.memberlist.Join([]string{"127.0.0.1:1"}) // the pipe ignores the address
 	// The join always fails, because NotifyMerge cancels it. Its error matters only if no list has arrived.
-	if r.capturedNodes == nil {
+	if r.nodesFromLastMerge == nil {
 		return nil, fmt.Errorf("read the gossip member list: %w", errors.Join(errNoMemberList, err))
 	}
-	return r.capturedNodes, nil
+	return r.nodesFromLastMerge, nil
 }
 
 // NotifyMerge captures the list and cancels the merge.
 func (r *memberStateReader) NotifyMerge(nodes []*memberlist.Node) error {
-	r.capturedNodes = nodes
+	r.nodesFromLastMerge = nodes
 	return errMergeCancelled
 }
 

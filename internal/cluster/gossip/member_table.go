@@ -121,7 +121,7 @@ func (m Member) isDeadOrLeft() bool { return m.State == Dead || m.State == Left 
 // equalMembers reports whether two snapshots of the same member are equal.
 func equalMembers(a, b Member) bool {
 	return a.State == b.State && a.Role == b.Role &&
-		a.Term == b.Term && a.LogName == b.LogName &&
+		a.LeaderTerm == b.LeaderTerm && a.LeaderLogName == b.LeaderLogName &&
 		a.Slots == b.Slots && a.Zone == b.Zone && a.Version == b.Version &&
 		a.GossipAddress == b.GossipAddress && slices.Equal(a.GRPCAddresses, b.GRPCAddresses)
 }

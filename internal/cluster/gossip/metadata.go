@@ -41,8 +41,8 @@ func encodeMetadata(m Member) ([]byte, error) {
 	// Always encode the term and the log name, even when they are zero. The size then stays the same when the
 	// coordinator becomes the leader, so the metadata still fits.
 	if m.Role == Coordinator {
-		meta.Term = &m.Term
-		meta.LogName = m.LogName[:]
+		meta.Term = &m.LeaderTerm
+		meta.LogName = m.LeaderLogName[:]
 	}
 
 	b, err := proto.MarshalOptions{}.MarshalAppend([]byte{metadataFormatVersion}, meta)
@@ -77,8 +77,8 @@ func decodeMetadata(b []byte, m *Member) error {
 	m.Zone = meta.Zone
 	m.Version = meta.Version
 	if m.Role == Coordinator {
-		m.Term = meta.GetTerm()
-		copy(m.LogName[:], meta.LogName)
+		m.LeaderTerm = meta.GetTerm()
+		copy(m.LeaderLogName[:], meta.LogName)
 	}
 	return nil
 }

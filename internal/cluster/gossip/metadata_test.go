@@ -11,7 +11,7 @@ import (
 func TestMetadata_RoundTrips(t *testing.T) {
 	for _, want := range []Member{
 		{Role: Coordinator},
-		{Role: Coordinator, Term: 1 << 63},
+		{Role: Coordinator, LeaderTerm: 1 << 63},
 		{Role: Worker, GRPCAddresses: []string{"10.0.0.1:7", "[fd00::1]:7"}, Slots: 4096, Zone: "rack 7, łódź", Version: "v1.2.3"},
 		{Role: Worker, GRPCAddresses: makeAddresses(MaxGRPCAddresses), Slots: 1},
 	} {

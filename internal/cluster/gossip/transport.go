@@ -128,17 +128,17 @@ func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Durati
 	}
 
 	cancelAutoClose := context.AfterFunc(t.ctx, func() { c.Close() })
-	return &outgoingConn{Conn: c, cancelAutoClose: cancelAutoClose}, nil
+	return &outgoingConn{Conn: c, stopCloseOnShutdown: cancelAutoClose}, nil
 }
 
 // outgoingConn is a connection that is closed when the transport's context ends.
 type outgoingConn struct {
 	net.Conn
-	cancelAutoClose func() bool
+	stopCloseOnShutdown func() bool
 }
 
 // Close closes the connection.
 func (c *outgoingConn) Close() error {
-	c.cancelAutoClose()
+	c.stopCloseOnShutdown()
 	return c.Conn.Close()
 }

@@ -49,14 +49,14 @@ func (t *transport) acceptStreams(stop <-chan struct{}, log *slog.Logger) {
 
 		if t.requireSameUser {
 			if err := sameuser.Check(c); err != nil {
-				logRefusal(err, log, &refusalLogLimit)
+				logRefusedConnection(err, log, &refusalLogLimit)
 				c.Close()
 				continue
 			}
 		}
 
 		release := allStreams.Add(c)
-		in := &incomingConn{Conn: c, largeStreamPool: largeStreams, releaseFuncs: []func(){release}}
+		in := &incomingConn{Conn: c, largeStreamLimiter: largeStreams, releaseLimitFuncs: []func(){release}}
 		select {
 		case t.incomingStreams <- in:
 		case <-t.ctx.Done():
@@ -67,10 +67,10 @@ func (t *transport) acceptStreams(stop <-chan struct{}, log *slog.Logger) {
 	}
 }
 
-// logRefusal logs why a connection was refused, but only if it is known to come from another Unix user. The
+// logRefusedConnection logs why a connection was refused, but only if it is known to come from another Unix user. The
 // coordinator's probes would otherwise fill the log: they close their connection at once, so their user can't be
 // determined.
-func logRefusal(err error, log *slog.Logger, limit *connlimit.LogLimit) {
+func logRefusedConnection(err error, log *slog.Logger, limit *connlimit.LogLimit) {
 	if !errors.Is(err, sameuser.ErrOther) {
 		return
 	}
@@ -82,9 +82,9 @@ func logRefusal(err error, log *slog.Logger, limit *connlimit.LogLimit) {
 // incomingConn is an accepted connection. A single goroutine in memberlist reads from it and closes it.
 type incomingConn struct {
 	net.Conn
-	largeStreamPool *connlimit.Pool
-	bytesRead       int
-	releaseFuncs    []func() // each removes the connection from one pool
+	largeStreamLimiter *connlimit.Pool
+	bytesRead          int
+	releaseLimitFuncs  []func() // each removes the connection from one pool
 }
 
 // Read enforces the size limits.
@@ -97,7 +97,7 @@ func (c *incomingConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p[:allowed])
 	becameLarge := c.bytesRead <= maxSmallStreamBytes && c.bytesRead+n > maxSmallStreamBytes
 	if becameLarge {
-		c.releaseFuncs = append(c.releaseFuncs, c.largeStreamPool.Add(c.Conn))
+		c.releaseLimitFuncs = append(c.releaseLimitFuncs, c.largeStreamLimiter.Add(c.Conn))
 	}
 	c.bytesRead += n
 	return n, err
@@ -105,7 +105,7 @@ func (c *incomingConn) Read(p []byte) (int, error) {
 
 // Close closes the connection, so that it no longer counts toward the connection limits.
 func (c *incomingConn) Close() error {
-	for _, release := range c.releaseFuncs {
+	for _, release := range c.releaseLimitFuncs {
 		release()
 	}
 	return c.Conn.Close()

@@ -16,12 +16,12 @@ import (
 type Bans struct {
 	mu          sync.RWMutex
 	sortedNames []string
-	openConns   map[*trackedConn]bool
+	openConns   map[*bannableConn]bool
 }
 
-// Set replaces the banned names, which must be sorted. It closes the connections of banned peers, and returns how
+// SetBannedNames replaces the banned names, which must be sorted. It closes the connections of banned peers, and returns how
 // many connections it closed.
-func (b *Bans) Set(names []string) (closed int) {
+func (b *Bans) SetBannedNames(names []string) (closed int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if slices.Equal(names, b.sortedNames) {
@@ -71,9 +71,9 @@ func (b *Bans) RejectBannedPeers(next http.Handler) http.Handler {
 	})
 }
 
-// trackConn remembers a connection until it is closed. It fails if the peer was banned
+// registerBannableConn remembers a connection until it is closed. It fails if the peer was banned
 // during the handshake.
-func (b *Bans) trackConn(c net.Conn, p Peer) (net.Conn, error) {
+func (b *Bans) registerBannableConn(c net.Conn, p Peer) (net.Conn, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if err := b.checkLocked(p); err != nil {
@@ -81,22 +81,22 @@ func (b *Bans) trackConn(c net.Conn, p Peer) (net.Conn, error) {
 	}
 
 	if b.openConns == nil {
-		b.openConns = map[*trackedConn]bool{}
+		b.openConns = map[*bannableConn]bool{}
 	}
-	tracked := &trackedConn{Conn: c, peer: p, bans: b}
+	tracked := &bannableConn{Conn: c, peer: p, bans: b}
 	b.openConns[tracked] = true
 	return tracked, nil
 }
 
-// trackedConn is a server's connection to an authenticated peer, which Bans closes if the peer is banned.
-type trackedConn struct {
+// bannableConn is a server's connection to an authenticated peer, which Bans closes if the peer is banned.
+type bannableConn struct {
 	net.Conn
 	peer Peer
 	bans *Bans
 }
 
 // Close closes the connection and stops tracking it.
-func (c *trackedConn) Close() error {
+func (c *bannableConn) Close() error {
 	c.bans.mu.Lock()
 	delete(c.bans.openConns, c)
 	c.bans.mu.Unlock()

@@ -23,7 +23,7 @@ func TestBans_TokenBanAppliesToItsWorkers(t *testing.T) {
 	for range 2 {
 		mustRenewIfDue(t, leaked, address, "w1")
 	}
-	server.Bans().Set([]string{"leaked", "w2"})
+	server.Bans().SetBannedNames([]string{"leaked", "w2"})
 	wantError(t, callHealthCheck(t, address, mustOpenReloader(t, leaked.TLSFiles()).ClientCredentials(Coordinator)), "tls: bad certificate")
 	conn := connect(t, address, mustOpenReloader(t, other.TLSFiles()).ClientCredentials(Coordinator))
 	_, err := pb.NewIdentityServiceClient(conn).RenewCertificate(t.Context(), &pb.RenewCertificateRequest{SigningRequest: newSigningRequest(t, generateKey(t), pkix.Name{CommonName: "w2"})})
@@ -53,14 +53,14 @@ func TestBans_ClientGetsReasonAfterConnectionCloses(t *testing.T) {
 			r := mustOpenReloader(t, mustIssue(t, dir, "c", Coordinator))
 			creds := handshakeHook{r.ServerCredentials(), func(c net.Conn) {
 				if moment == "after the handshake" {
-					r.Bans().Set([]string{"anna"})
+					r.Bans().SetBannedNames([]string{"anna"})
 					// Set closes the connection too, but in the background. Close it here, so that it is closed
 					// before gRPC starts to use it.
 					c.Close()
 				}
 			}}
 			server := grpc.NewServer(grpc.Creds(creds), grpc.UnknownServiceHandler(func(_ any, call grpc.ServerStream) error {
-				r.Bans().Set([]string{"anna"})
+				r.Bans().SetBannedNames([]string{"anna"})
 				<-call.Context().Done()
 				return nil
 			}))
@@ -83,13 +83,13 @@ func TestBans_ClientGetsReasonAfterConnectionCloses(t *testing.T) {
 }
 
 // An operator who relies on a revocation list must learn that it has no effect.
-func TestReloader_CoordinatorRejectsRevocationList(t *testing.T) {
+func TestCertReloader_CoordinatorRejectsRevocationList(t *testing.T) {
 	dir := newCA(t)
 	coordinator, client := mustIssue(t, dir, "c", Coordinator), mustIssue(t, dir, "anna", Client)
 	if err := os.WriteFile(client.CA, append(mustReadFile(t, client.CA), "-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n"...), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	_, err := OpenReloader(coordinator)
+	_, err := OpenCertReloader(coordinator)
 	wantError(t, err, "millrace admin ban")
 	mustOpenReloader(t, client)
 }

@@ -62,8 +62,8 @@ type CoordinatorConn interface {
 // regularly. Its private key is generated locally and never leaves the machine.
 type CertStore struct {
 	dir      string
-	inMemory *memoryBackend // if set, the files are kept here instead of in dir; see NewInMemoryCertStore
-	renewMu  sync.Mutex     // serializes RenewIfDue
+	inMemory *inMemoryCertFiles // if set, the files are kept here instead of in dir; see NewInMemoryCertStore
+	renewMu  sync.Mutex         // serializes RenewIfDue
 }
 
 // OpenCertStore opens the certificate in a folder, and creates the folder if necessary. If a token is given, it
@@ -81,7 +81,7 @@ func OpenCertStore(dir string, token *Token) (*CertStore, error) {
 	files, tokenErr := token.CredentialFiles() // fails if the token has expired
 	cert, err := s.readCertificate()
 	hasValidCert := err == nil && time.Now().Before(cert.NotAfter)
-	if hasValidCert && (tokenErr != nil || token.isSupersededBy(cert)) {
+	if hasValidCert && (tokenErr != nil || token.isSupersededByCert(cert)) {
 		return s, nil
 	}
 	if tokenErr != nil {

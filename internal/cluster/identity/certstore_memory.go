@@ -26,41 +26,41 @@ func (c CredentialFiles) parseKeys(paths Files) (*mtls.Keys, error) {
 	return paths.Parse(c[keyPairFile], c[keyPairFile], c[mtls.CAFile])
 }
 
-// memoryBackend holds the files of a CertStore that has no folder on disk.
-type memoryBackend struct {
-	reloader  *Reloader
-	files     CredentialFiles // guarded by the reloader's mutex
-	onRenewal func(CredentialFiles)
+// inMemoryCertFiles holds the files of a CertStore that has no folder on disk.
+type inMemoryCertFiles struct {
+	certReloader *CertReloader
+	files        CredentialFiles // guarded by the reloader's mutex
+	onRenewal    func(CredentialFiles)
 }
 
 // NewInMemoryCertStore returns a CertStore that keeps its files in memory, and a Reloader for its certificate. The
 // optional callback onRenewal receives the new files after each renewal.
-func NewInMemoryCertStore(files CredentialFiles, onRenewal func(CredentialFiles)) (*CertStore, *Reloader, error) {
+func NewInMemoryCertStore(files CredentialFiles, onRenewal func(CredentialFiles)) (*CertStore, *CertReloader, error) {
 	s := &CertStore{}
 	keys, err := files.parseKeys(s.TLSFiles())
 	if err != nil {
 		return nil, nil, err
 	}
 
-	reloader := &Reloader{log: slog.Default(), loadedKeys: keys}
-	s.inMemory = &memoryBackend{reloader: reloader, files: files, onRenewal: onRenewal}
+	reloader := &CertReloader{log: slog.Default(), loadedTLSKeys: keys}
+	s.inMemory = &inMemoryCertFiles{certReloader: reloader, files: files, onRenewal: onRenewal}
 	return s, reloader, nil
 }
 
-func (m *memoryBackend) readFile(name string) []byte {
-	m.reloader.mu.Lock()
-	defer m.reloader.mu.Unlock()
+func (m *inMemoryCertFiles) readFile(name string) []byte {
+	m.certReloader.mu.Lock()
+	defer m.certReloader.mu.Unlock()
 	return m.files[name]
 }
 
 // replaceFiles stores renewed files, and makes the reloader use their keys for new connections.
-func (m *memoryBackend) replaceFiles(files CredentialFiles, keys *mtls.Keys) {
+func (m *inMemoryCertFiles) replaceFiles(files CredentialFiles, keys *mtls.Keys) {
 	if m.onRenewal != nil {
 		m.onRenewal(files)
 	}
 
-	m.reloader.mu.Lock()
-	defer m.reloader.mu.Unlock()
+	m.certReloader.mu.Lock()
+	defer m.certReloader.mu.Unlock()
 	m.files = files
-	m.reloader.loadedKeys = keys
+	m.certReloader.loadedTLSKeys = keys
 }

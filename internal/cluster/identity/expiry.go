@@ -14,7 +14,7 @@ const (
 )
 
 // ExpiresAt returns when the reloader's certificate expires.
-func (r *Reloader) ExpiresAt() time.Time { return r.loadLatestKeys().Cert.Leaf.NotAfter }
+func (r *CertReloader) ExpiresAt() time.Time { return r.loadLatestKeys().Cert.Leaf.NotAfter }
 
 // ExpiresSoon returns when the certificate in a file expires, and whether it is in the last tenth of its lifetime.
 // Renewal is due well before that, so a user who is warned can always renew. An unreadable file reports false.
@@ -30,7 +30,7 @@ func ExpiresSoon(certFile string) (expiresAt time.Time, soon bool) {
 // onExpiryTimer reloads the certificate and warns if it expires soon. It runs on a timer, because checking during
 // handshakes could be too late: connections can stay open for months, and the first handshake after the expiry
 // fails.
-func (r *Reloader) onExpiryTimer() {
+func (r *CertReloader) onExpiryTimer() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.reloadIfChanged()
@@ -39,8 +39,8 @@ func (r *Reloader) onExpiryTimer() {
 
 // warnIfExpiring logs a warning if the certificate has expired or expires soon, and schedules the
 // next check. The caller holds mu.
-func (r *Reloader) warnIfExpiring(now time.Time) {
-	cert := r.loadedKeys.Cert.Leaf
+func (r *CertReloader) warnIfExpiring(now time.Time) {
+	cert := r.loadedTLSKeys.Cert.Leaf
 	remaining := cert.NotAfter.Sub(now)
 	warn := func(message string) {
 		r.log.Warn(message+": issue a new one; it is reloaded automatically",

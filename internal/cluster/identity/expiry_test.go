@@ -16,11 +16,11 @@ import (
 
 // The reloader starts to warn shortly before the certificate expires, and not earlier. It stops when the certificate
 // is replaced.
-func TestReloader_WarnsOfExpiryUntilCertificateIsReplaced(t *testing.T) {
+func TestCertReloader_WarnsOfExpiryUntilReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := newCA(t)
 		f := issueWithValidity(t, dir, "short", -time.Hour, 26*time.Hour, Worker)
-		r, err := OpenReloader(f)
+		r, err := OpenCertReloader(f)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -57,7 +57,7 @@ func TestHandshake_RejectionLogIsRateLimited(t *testing.T) {
 	from := func(ip string, port int) net.Addr { return &net.TCPAddr{IP: net.ParseIP(ip), Port: port} }
 	count := func(ip string, at time.Duration, err error, want string) {
 		t.Helper()
-		unlogged, log := r.Allow(rejectionLogKey(from(ip, 1_000+int(at/time.Second)), err), start.Add(at))
+		unlogged, log := r.Allow(rejectedHandshakeLogKey(from(ip, 1_000+int(at/time.Second)), err), start.Add(at))
 		if got := fmt.Sprint(unlogged, log); got != want {
 			t.Errorf("%s after %v, %v: got %s, want %s", ip, at, err, got, want)
 		}

@@ -9,16 +9,16 @@ import (
 	"strings"
 )
 
-// CheckExposure checks that a Coordinator or Worker can safely listen on the given "host:port" addresses. That
+// CheckListenSecurity checks that a Coordinator or Worker can safely listen on the given "host:port" addresses. That
 // requires loopback addresses, or both TLS and a gossip key. If insecure is true, the risk is accepted. The error
 // describes the risk and the flags that remove it.
-func CheckExposure(role Role, hasTLS, hasGossipKey, insecure bool, addresses ...string) error {
+func CheckListenSecurity(role Role, hasTLS, hasGossipKey, insecure bool, addresses ...string) error {
 	for _, listen := range addresses {
 		if _, _, err := net.SplitHostPort(listen); err != nil {
 			return fmt.Errorf("%q is not HOST:PORT (an IPv6 address goes in brackets)", listen)
 		}
 	}
-	risks := ExposureWarning(role, hasTLS, hasGossipKey, addresses...)
+	risks := InsecureListenWarning(role, hasTLS, hasGossipKey, addresses...)
 	if insecure || risks == "" {
 		return nil
 	}
@@ -44,9 +44,9 @@ func CheckExposure(role Role, hasTLS, hasGossipKey, insecure bool, addresses ...
 		risks, strings.Join(remedies, " and "), loopbackAction)
 }
 
-// ExposureWarning describes what an attacker could do at the first address that isn't loopback. It returns "" if all
+// InsecureListenWarning describes what an attacker could do at the first address that isn't loopback. It returns "" if all
 // addresses are loopback, or if both TLS and a gossip key are in use.
-func ExposureWarning(role Role, hasTLS, hasGossipKey bool, addresses ...string) string {
+func InsecureListenWarning(role Role, hasTLS, hasGossipKey bool, addresses ...string) string {
 	firstExposed := slices.IndexFunc(addresses, func(listen string) bool { return !isLoopbackHost(hostFromAddress(listen)) })
 	isProtected := hasTLS && hasGossipKey
 	if isProtected || firstExposed < 0 {

@@ -25,18 +25,18 @@ import (
 // After a rejection, the server drains the connection before closing it, so that the error or TLS alert arrives.
 
 // ServerCredentials wraps ServerTLSConfig as gRPC credentials. Rejected connections are logged with the reason.
-func (r *Reloader) ServerCredentials() credentials.TransportCredentials {
-	return &serverCredentials{TransportCredentials: credentials.NewTLS(r.ServerTLSConfig()), reloader: r}
+func (r *CertReloader) ServerCredentials() credentials.TransportCredentials {
+	return &serverCredentials{TransportCredentials: credentials.NewTLS(r.ServerTLSConfig()), certReloader: r}
 }
 
 // ClientCredentials wraps ClientTLSConfig as gRPC credentials.
-func (r *Reloader) ClientCredentials(serverRoles ...Role) credentials.TransportCredentials {
+func (r *CertReloader) ClientCredentials(serverRoles ...Role) credentials.TransportCredentials {
 	return mtls.ClientCredentials(r.ClientTLSConfig(serverRoles...))
 }
 
 type serverCredentials struct {
 	credentials.TransportCredentials
-	reloader *Reloader
+	certReloader *CertReloader
 }
 
 // ServerHandshake authenticates a client, or logs why it was rejected.
@@ -48,7 +48,7 @@ func (s *serverCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.A
 
 	secured, info, err := s.authenticate(tcp)
 	if err != nil && !errors.Is(err, io.EOF) { // EOF comes from a port scan or a health check, so don't log it
-		s.reloader.logRejection(c.RemoteAddr(), err)
+		s.certReloader.logRejectedHandshake(c.RemoteAddr(), err)
 		drainAndClose(tcp)
 	}
 	return secured, info, err
@@ -75,13 +75,13 @@ func (s *serverCredentials) authenticate(tcp *net.TCPConn) (net.Conn, credential
 	}
 
 	client := mtls.PeerOf(info.(credentials.TLSInfo).State.PeerCertificates[0])
-	tracked, err := s.reloader.bans.trackConn(secured, client)
+	tracked, err := s.certReloader.bans.registerBannableConn(secured, client)
 	return tracked, info, err
 }
 
 // Clone returns a copy.
 func (s *serverCredentials) Clone() credentials.TransportCredentials {
-	return &serverCredentials{TransportCredentials: s.TransportCredentials.Clone(), reloader: s.reloader}
+	return &serverCredentials{TransportCredentials: s.TransportCredentials.Clone(), certReloader: s.certReloader}
 }
 
 // peekedConn is a connection whose first bytes have been read already. It ignores Close during

@@ -47,9 +47,9 @@ func mustIssue(t *testing.T, dir, name string, roles ...Role) Files {
 	return f
 }
 
-func mustOpenReloader(t *testing.T, f Files) *Reloader {
+func mustOpenReloader(t *testing.T, f Files) *CertReloader {
 	t.Helper()
-	r, err := OpenReloader(f)
+	r, err := OpenCertReloader(f)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -95,7 +95,7 @@ func (s *syncBuffer) awaitText(t *testing.T, words ...string) {
 	}
 }
 
-func captureLog(r *Reloader) *syncBuffer {
+func captureLog(r *CertReloader) *syncBuffer {
 	b := &syncBuffer{changed: make(chan struct{})}
 	r.StartLogging(slog.New(slog.NewTextHandler(b, nil)))
 	return b
@@ -154,7 +154,7 @@ func wantError(t *testing.T, err error, words ...string) {
 	}
 }
 
-func TestRoles_CallRequiresMatchingRole(t *testing.T) {
+func TestRoles_RPCRequiresMatchingRole(t *testing.T) {
 	dir := newCA(t)
 	var mu sync.Mutex
 	var seen Peer
@@ -226,7 +226,7 @@ func TestHandshake_BothSidesRejectUnknownCA(t *testing.T) {
 	stranger := mustIssue(t, theirs, "stranger", Client)
 	wantError(t, callHealthCheck(t, address, mustOpenReloader(t, stranger).ClientCredentials(Coordinator)), `c was signed by`, stranger.CA, "one CA")
 	trusting := mustOpenReloader(t, stranger)
-	trusting.loadedKeys.CAs = server.loadedKeys.CAs // this client trusts the server, but the server doesn't trust the client
+	trusting.loadedTLSKeys.CAs = server.loadedTLSKeys.CAs // this client trusts the server, but the server doesn't trust the client
 	wantError(t, callHealthCheck(t, address, trusting.ClientCredentials(Coordinator)), "tls: bad certificate")
 	log.awaitText(t, "connection refused", "the certificate of stranger was signed by")
 	anonymous := credentials.NewTLS(&tls.Config{InsecureSkipVerify: true})
@@ -261,10 +261,10 @@ func TestHandshake_RejectsCertificateOutsideValidityPeriod(t *testing.T) {
 		"early": {time.Hour, 2 * time.Hour, []string{`early is not valid before`, "check the clocks"}},
 	} {
 		f := issueWithValidity(t, dir, name, c.from, c.to, Coordinator)
-		_, err := OpenReloader(f)
+		_, err := OpenCertReloader(f)
 		wantError(t, err, append(c.want, f.Cert)...)
 		stale := mustOpenReloader(t, mustIssue(t, dir, name+" later", Client))
-		stale.loadedKeys.Cert = *loadKeyPair(t, f)
+		stale.loadedTLSKeys.Cert = *loadKeyPair(t, f)
 		server := startRoleCheckingServer(t, stale.ServerCredentials(), nil, Client)
 		wantError(t, callHealthCheck(t, server, mustOpenReloader(t, mustIssue(t, dir, name+"'s client", Client)).ClientCredentials(Coordinator)), c.want...)
 		wantError(t, callHealthCheck(t, address, stale.ClientCredentials(Coordinator)), "tls: bad certificate")
@@ -311,7 +311,7 @@ func replaceFile(t *testing.T, from, to string) {
 
 // When a server's files change, open connections continue and new ones get the new
 // certificate. While the files don't match, the old certificate stays in use.
-func TestReloader_RotatesCertificateWithoutClosingConnections(t *testing.T) {
+func TestCertReloader_RotatesWithoutClosingConnections(t *testing.T) {
 	dir := newCA(t)
 	f := mustIssue(t, dir, "before", Coordinator)
 	next := mustIssue(t, dir, "after", Coordinator)
@@ -348,7 +348,7 @@ func TestReloader_RotatesCertificateWithoutClosingConnections(t *testing.T) {
 }
 
 // serverCommonName returns the name in a server's current certificate.
-func serverCommonName(t *testing.T, address string, as *Reloader) string {
+func serverCommonName(t *testing.T, address string, as *CertReloader) string {
 	t.Helper()
 	conn, err := tls.Dial("tcp", address, as.ClientTLSConfig(Coordinator))
 	if err != nil {
@@ -359,7 +359,7 @@ func serverCommonName(t *testing.T, address string, as *Reloader) string {
 }
 
 // During a CA rotation, the CA file holds both CAs.
-func TestReloader_TrustsCAAddedToFile(t *testing.T) {
+func TestCertReloader_TrustsCAAddedToFile(t *testing.T) {
 	before, after := newCA(t), newCA(t)
 	f := mustIssue(t, before, "c", Coordinator)
 	address := startRoleCheckingServer(t, mustOpenReloader(t, f).ServerCredentials(), nil, Client)
@@ -388,7 +388,7 @@ func mustReadFile(t *testing.T, path string) []byte {
 }
 
 // A member's certificate can't sign other certificates.
-func TestReloader_RejectsCertificateSignedByWorker(t *testing.T) {
+func TestCertReloader_RejectsCertificateSignedByWorker(t *testing.T) {
 	dir := newCA(t)
 	w := mustIssue(t, dir, "w", Worker)
 	c, err := newUnsignedCertificate("root", []Role{Operator}, nil, year/2)
@@ -408,7 +408,7 @@ func TestReloader_RejectsCertificateSignedByWorker(t *testing.T) {
 	if err := os.WriteFile(f.Cert, chain, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := OpenReloader(f); err == nil {
+	if _, err := OpenCertReloader(f); err == nil {
 		t.Error("Open accepted a certificate that a worker signed")
 	}
 }

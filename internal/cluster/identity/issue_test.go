@@ -57,7 +57,7 @@ func TestIssueCertificate_RejectsInvalidArguments(t *testing.T) {
 	wantError(t, err, "the CA in")
 }
 
-func TestReloader_ExplainsMissingOrMismatchedFiles(t *testing.T) {
+func TestCertReloader_ExplainsMissingOrMismatchedFiles(t *testing.T) {
 	dir, other := newCA(t), newCA(t)
 	f, stranger := mustIssue(t, dir, "w", Worker), mustIssue(t, other, "s", Worker)
 	for want, files := range map[string]Files{
@@ -70,7 +70,7 @@ func TestReloader_ExplainsMissingOrMismatchedFiles(t *testing.T) {
 		"keep ca.key to yourself":    {Cert: f.Cert, Key: f.Key, CA: filepath.Join(dir, caKeyFileName)},
 		"failed to find certificate": {Cert: f.Key, Key: f.Key, CA: f.CA},
 	} {
-		_, err := OpenReloader(files)
+		_, err := OpenCertReloader(files)
 		wantError(t, err, want)
 	}
 }
@@ -91,13 +91,13 @@ func TestIssueCertificate_HostsBecomeAlternativeNames(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	leaf := mustOpenReloader(t, f).loadedKeys.Cert.Leaf
+	leaf := mustOpenReloader(t, f).loadedTLSKeys.Cert.Leaf
 	if len(leaf.DNSNames) != 1 || len(leaf.IPAddresses) != 2 {
 		t.Errorf("got the names %v and the addresses %v, want 1 and 2", leaf.DNSNames, leaf.IPAddresses)
 	}
 }
 
-func TestCheckExposure_RejectsUnsecuredPublicAddresses(t *testing.T) {
+func TestListenSecurity_RejectsUnsecuredPublicAddresses(t *testing.T) {
 	for _, c := range []struct {
 		listen             string
 		tls, key, insecure bool
@@ -114,8 +114,8 @@ func TestCheckExposure_RejectsUnsecuredPublicAddresses(t *testing.T) {
 		{"mill.example:7", false, true, false, []string{"submit jobs", "--tls-cert"}},
 		{"7", false, false, true, []string{"not HOST:PORT"}},
 	} {
-		err := CheckExposure(Coordinator, c.tls, c.key, c.insecure, c.listen)
-		if open := ExposureWarning(Coordinator, c.tls, c.key, c.listen); err != nil && c.listen != "7" && !strings.HasPrefix(err.Error(), open+": ") ||
+		err := CheckListenSecurity(Coordinator, c.tls, c.key, c.insecure, c.listen)
+		if open := InsecureListenWarning(Coordinator, c.tls, c.key, c.listen); err != nil && c.listen != "7" && !strings.HasPrefix(err.Error(), open+": ") ||
 			err == nil && (open != "") != c.insecure {
 			t.Errorf("on %s, Exposure returns %q, which disagrees with CheckExposure", c.listen, open)
 		}

@@ -13,14 +13,14 @@ import (
 // certificate, and that name can have any length.
 const maxRejectionReasonBytes = 500
 
-// rejectionLogKey returns the key by which the logging of rejections is rate-limited: the host and the reason. The
+// rejectedHandshakeLogKey returns the key by which the logging of rejections is rate-limited: the host and the reason. The
 // limit is needed because a process with a wrong certificate retries every second.
-func rejectionLogKey(from net.Addr, err error) string {
-	return hostFromAddress(formatAddr(from)) + " " + stableErrorText(err)
+func rejectedHandshakeLogKey(from net.Addr, err error) string {
+	return hostFromAddress(formatAddr(from)) + " " + errorTextWithoutPortOrTime(err)
 }
 
-// stableErrorText returns an error's text without the parts that vary: ports and the current time.
-func stableErrorText(err error) string {
+// errorTextWithoutPortOrTime returns an error's text without the parts that vary: ports and the current time.
+func errorTextWithoutPortOrTime(err error) string {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		return op.Op + ": " + op.Err.Error()
 	}
@@ -31,9 +31,9 @@ func stableErrorText(err error) string {
 	return protocol.Clip(text, maxRejectionReasonBytes)
 }
 
-// logRejection logs a rejected connection, subject to the rate limit.
-func (r *Reloader) logRejection(from net.Addr, err error) {
-	unlogged, allowed := r.rejectionLogLimit.Allow(rejectionLogKey(from, err), time.Now())
+// logRejectedHandshake logs a rejected connection, subject to the rate limit.
+func (r *CertReloader) logRejectedHandshake(from net.Addr, err error) {
+	unlogged, allowed := r.handshakeLogLimit.Allow(rejectedHandshakeLogKey(from, err), time.Now())
 	if !allowed {
 		return
 	}

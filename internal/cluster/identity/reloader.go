@@ -11,19 +11,19 @@ import (
 	"github.com/millrace/millrace/internal/base/mtls"
 )
 
-// Reloader holds a process's certificate and CAs. Before each handshake it reloads the files if
+// CertReloader holds a process's certificate and CAs. Before each handshake it reloads the files if
 // they have changed. Open connections are not affected. If the new files are invalid, the
 // reloader logs the error and keeps the old certificate.
-type Reloader struct {
+type CertReloader struct {
 	files Files
 
 	mu            sync.Mutex
 	log           *slog.Logger
 	lastFileStats fileStats // the files' state at the last read, even if their content was invalid
-	loadedKeys    *mtls.Keys
+	loadedTLSKeys *mtls.Keys
 	expiryTimer   *time.Timer // calls onExpiryTimer; nil before StartLogging
 
-	rejectionLogLimit connlimit.LogLimit
+	handshakeLogLimit connlimit.LogLimit
 	bans              Bans
 }
 
@@ -50,8 +50,8 @@ func isSameFileVersion(a, b os.FileInfo) bool {
 	return os.SameFile(a, b) && a.ModTime().Equal(b.ModTime()) && a.Size() == b.Size()
 }
 
-// OpenReloader reads and validates the files.
-func OpenReloader(f Files) (*Reloader, error) {
+// OpenCertReloader reads and validates the files.
+func OpenCertReloader(f Files) (*CertReloader, error) {
 	if err := f.Check(); err != nil {
 		return nil, err
 	}
@@ -61,32 +61,32 @@ func OpenReloader(f Files) (*Reloader, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Reloader{files: f, log: slog.Default(), lastFileStats: stats, loadedKeys: keys}, nil
+	return &CertReloader{files: f, log: slog.Default(), lastFileStats: stats, loadedTLSKeys: keys}, nil
 }
 
 // StartLogging sets the logger for reloads and rejected connections. Until it is called, slog's default logger is used.
 // StartLogging also starts the hourly check that warns about the certificate's expiry.
-func (r *Reloader) StartLogging(log *slog.Logger) {
+func (r *CertReloader) StartLogging(log *slog.Logger) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.log = log
 	r.warnIfExpiring(time.Now())
 }
 
-func (r *Reloader) logger() *slog.Logger {
+func (r *CertReloader) logger() *slog.Logger {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.log
 }
 
 // Bans returns the bans that the reloader enforces.
-func (r *Reloader) Bans() *Bans { return &r.bans }
+func (r *CertReloader) Bans() *Bans { return &r.bans }
 
 // CommonName returns the common name of the reloader's certificate.
-func (r *Reloader) CommonName() string { return mtls.PeerOf(r.loadLatestKeys().Cert.Leaf).Name }
+func (r *CertReloader) CommonName() string { return mtls.PeerOf(r.loadLatestKeys().Cert.Leaf).Name }
 
 // RequireOwnRole checks that the reloader's own certificate has a role.
-func (r *Reloader) RequireOwnRole(role Role) error {
+func (r *CertReloader) RequireOwnRole(role Role) error {
 	if own := mtls.PeerOf(r.loadLatestKeys().Cert.Leaf); !own.Has(role) {
 		return fmt.Errorf("the certificate %s of %s has %s, but needs the role %s: create one with millrace admin certs",
 			r.files.Cert, own.Name, own.DescribeRoles(), role)
@@ -95,19 +95,19 @@ func (r *Reloader) RequireOwnRole(role Role) error {
 }
 
 // loadLatestKeys reloads the files if necessary, and returns their latest valid content.
-func (r *Reloader) loadLatestKeys() *mtls.Keys {
+func (r *CertReloader) loadLatestKeys() *mtls.Keys {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	reloaded := r.reloadIfChanged()
 	if reloaded && r.expiryTimer != nil {
 		r.warnIfExpiring(time.Now())
 	}
-	return r.loadedKeys
+	return r.loadedTLSKeys
 }
 
 // reloadIfChanged reloads the files if they have changed, and reports whether it loaded new content.
 // The caller holds mu.
-func (r *Reloader) reloadIfChanged() bool {
+func (r *CertReloader) reloadIfChanged() bool {
 	stats := statFiles(r.files)
 	if stats.unchangedSince(r.lastFileStats) {
 		return false
@@ -119,7 +119,7 @@ func (r *Reloader) reloadIfChanged() bool {
 		r.log.Error("certificate not reloaded: the files do not match", "error", err)
 		return false
 	}
-	r.loadedKeys = fresh
+	r.loadedTLSKeys = fresh
 	r.log.Info("certificate changed", "file", r.files.Cert, "name", fresh.Cert.Leaf.Subject.CommonName, "expires", fresh.Cert.Leaf.NotAfter)
 	return true
 }

@@ -18,10 +18,10 @@ import (
 // This file renews a certificate in place, on a machine that has the CA's key. The certificate keeps its key, so only
 // one file changes, and a Reloader never sees a key and a certificate that don't match.
 
-// RenewLocallyIfDue renews the certificate in f.Cert once two thirds of its lifetime have passed, even if it has
+// RenewWithCAKeyIfDue renews the certificate in f.Cert once two thirds of its lifetime have passed, even if it has
 // already expired. The new certificate has the same key, and a lifetime of the same length. caKeyFile holds the key of
 // the CA that signed the certificate.
-func RenewLocallyIfDue(f Files, caKeyFile string) error {
+func RenewWithCAKeyIfDue(f Files, caKeyFile string) error {
 	old, err := readLeafCertificate(f.Cert)
 	if err != nil {
 		return err
@@ -42,7 +42,7 @@ func RenewLocallyIfDue(f Files, caKeyFile string) error {
 	return ca.replaceCertificate(f.Cert, old, cert)
 }
 
-// ReissueIfDue is like RenewLocallyIfDue for a certificate from IssueCertificate, but takes the new validity from the
+// ReissueIfDue is like RenewWithCAKeyIfDue for a certificate from IssueCertificate, but takes the new validity from the
 // caller. It reports whether it renewed the certificate. A renewal keeps the old roles and groups, so ReissueIfDue
 // fails if the caller asks for different ones, rather than extend rights that the caller meant to withdraw.
 func ReissueIfDue(dir, name string, roles []Role, validity time.Duration, groups ...string) (renewed bool, err error) {

@@ -38,9 +38,9 @@ const (
 
 // issuer is a CA with its private key.
 type issuer struct {
-	cert   *x509.Certificate
-	key    crypto.Signer
-	allCAs []*x509.Certificate // all CAs in the CA file
+	cert           *x509.Certificate
+	key            crypto.Signer
+	trustedCACerts []*x509.Certificate // all CAs in the CA file
 }
 
 // openIssuer reads a CA's key, and finds the matching certificate in a CA file.
@@ -59,7 +59,7 @@ func openIssuer(caFile, keyFile string) (*issuer, error) {
 		var pair tls.Certificate
 		pair, err = tls.X509KeyPair(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.Raw}), keyText)
 		if key, ok := pair.PrivateKey.(crypto.Signer); err == nil && ok {
-			return &issuer{cert: ca, key: key, allCAs: cas}, nil
+			return &issuer{cert: ca, key: key, trustedCACerts: cas}, nil
 		}
 	}
 	return nil, fmt.Errorf("the key %s belongs to no CA in %s: %w", keyFile, caFile, err)
@@ -75,7 +75,7 @@ func (ca *issuer) sign(c *x509.Certificate, key crypto.PublicKey) ([]byte, error
 
 // Signer renews certificates and exchanges tokens for certificates.
 type Signer struct {
-	reloader     *Reloader
+	certReloader *CertReloader
 	caKeyFile    string
 	certValidity time.Duration
 	rateLimiter  *rate.Limiter
@@ -83,12 +83,12 @@ type Signer struct {
 
 // NewSigner returns a signer that issues certificates with the given validity. The key must
 // belong to one of the reloader's CAs.
-func (r *Reloader) NewSigner(caKeyFile string, validity time.Duration) (*Signer, error) {
+func (r *CertReloader) NewSigner(caKeyFile string, validity time.Duration) (*Signer, error) {
 	if _, err := openIssuer(r.files.CA, caKeyFile); err != nil {
 		return nil, err
 	}
 	return &Signer{
-		reloader:     r,
+		certReloader: r,
 		caKeyFile:    caKeyFile,
 		certValidity: validity,
 		rateLimiter:  rate.NewLimiter(maxSignaturesPerSecond, maxSignatureBurst),
@@ -106,7 +106,7 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 		return nil, Peer{}, rpc.Errorf(api.Invalid, "a certificate request needs a client certificate: use TLS")
 	}
 	chain := info.State.PeerCertificates
-	if err := s.reloader.verifyClient(chain); err != nil {
+	if err := s.certReloader.verifyClient(chain); err != nil {
 		// The caller's certificate has expired or been banned since the handshake.
 		return nil, Peer{}, rpc.Errorf(api.Forbidden, "%v", err)
 	}
@@ -123,12 +123,12 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 		return nil, Peer{}, rpc.Errorf(api.Invalid, "the signing request: %v", err)
 	}
 
-	ca, err := openIssuer(s.reloader.files.CA, s.caKeyFile)
+	ca, err := openIssuer(s.certReloader.files.CA, s.caKeyFile)
 	if err != nil {
 		return nil, Peer{}, err
 	}
 	subject := mtls.PeerOf(cert)
-	if err := s.reloader.bans.Check(subject); err != nil {
+	if err := s.certReloader.bans.Check(subject); err != nil {
 		return nil, Peer{}, err
 	}
 	der, err := ca.sign(cert, csr.PublicKey)
@@ -136,7 +136,7 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 		return nil, subject, err
 	}
 
-	s.reloader.logger().Info("certificate issued", "name", subject.Name, "roles", subject.Roles, "groups", subject.Groups,
+	s.certReloader.logger().Info("certificate issued", "name", subject.Name, "roles", subject.Roles, "groups", subject.Groups,
 		"by", chain[0].Subject.CommonName, "from", formatAddr(caller.Addr), "expires", cert.NotAfter)
 	return der, subject, nil
 }

@@ -39,7 +39,7 @@ func (s signerService) RenewCertificate(ctx context.Context, r *pb.RenewCertific
 }
 
 // startSigner starts a server that signs with the CA in a folder.
-func startSigner(t *testing.T, dir string, valid time.Duration) (address string, r *Reloader) {
+func startSigner(t *testing.T, dir string, valid time.Duration) (address string, r *CertReloader) {
 	t.Helper()
 	r = mustOpenReloader(t, mustIssue(t, dir, "c-"+rand.Text(), Coordinator))
 	signer, err := r.NewSigner(filepath.Join(dir, caKeyFileName), valid)
@@ -175,7 +175,7 @@ func FuzzSigningRequest(f *testing.F) {
 	})
 }
 
-func TestRenewLocally_RenewsExpiredButNotFreshCertificate(t *testing.T) {
+func TestRenewWithCAKey_RenewsExpiredButNotFreshCertificate(t *testing.T) {
 	dir := newCA(t)
 	c, err := newUnsignedCertificate("c", []Role{Coordinator}, nil, time.Hour)
 	if err != nil {
@@ -186,13 +186,13 @@ func TestRenewLocally_RenewsExpiredButNotFreshCertificate(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = OpenReloader(files)
+	_, err = OpenCertReloader(files)
 	wantError(t, err, "expired")
 	stranger := CAFilesIn(newCA(t))
-	wantError(t, RenewLocallyIfDue(Files{Cert: files.Cert, Key: files.Key, CA: stranger.Cert}, stranger.Key), "was not signed with")
+	wantError(t, RenewWithCAKeyIfDue(Files{Cert: files.Cert, Key: files.Key, CA: stranger.Cert}, stranger.Key), "was not signed with")
 	var versions [2]string
 	for i := range versions {
-		if err := RenewLocallyIfDue(files, CAFilesIn(dir).Key); err != nil {
+		if err := RenewWithCAKeyIfDue(files, CAFilesIn(dir).Key); err != nil {
 			t.Fatal(err)
 		}
 		versions[i] = string(mustReadFile(t, files.Cert))

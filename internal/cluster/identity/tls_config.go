@@ -11,7 +11,7 @@ import (
 // ServerTLSConfig returns a server's configuration for mutual TLS 1.3. It verifies the client's chain
 // and checks the bans. Roles are checked per call, with RequireRole. For gRPC, use
 // ServerCredentials, which also logs rejections.
-func (r *Reloader) ServerTLSConfig() *tls.Config {
+func (r *CertReloader) ServerTLSConfig() *tls.Config {
 	c := &tls.Config{
 		MinVersion:             tls.VersionTLS13,
 		ClientAuth:             tls.RequireAnyClientCert, // the certificate is verified in VerifyConnection
@@ -27,7 +27,7 @@ func (r *Reloader) ServerTLSConfig() *tls.Config {
 }
 
 // verifyClient checks a client's chain, and that the client is not banned.
-func (r *Reloader) verifyClient(chain []*x509.Certificate) error {
+func (r *CertReloader) verifyClient(chain []*x509.Certificate) error {
 	peer, err := r.loadLatestKeys().VerifyPeer(chain, x509.ExtKeyUsageClientAuth)
 	if err != nil {
 		return err
@@ -37,7 +37,7 @@ func (r *Reloader) verifyClient(chain []*x509.Certificate) error {
 
 // ClientTLSConfig returns a client's TLS configuration. It accepts a server that has one of the given roles and is not
 // banned. The server's host name is not checked.
-func (r *Reloader) ClientTLSConfig(serverRoles ...Role) *tls.Config {
+func (r *CertReloader) ClientTLSConfig(serverRoles ...Role) *tls.Config {
 	c := mtls.ClientConfig(r.loadLatestKeys, serverRoles...)
 	verify := c.VerifyConnection
 	c.VerifyConnection = func(s tls.ConnectionState) error {

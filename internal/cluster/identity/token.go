@@ -100,7 +100,7 @@ func NewToken(ca CAFiles, spec TokenSpec) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	for _, caCert := range signer.allCAs {
+	for _, caCert := range signer.trustedCACerts {
 		encoded.CACertificates = append(encoded.CACertificates, caCert.Raw...)
 	}
 
@@ -180,8 +180,8 @@ func (t *Token) trustsIssuerOf(c *x509.Certificate) bool {
 	})
 }
 
-// isSupersededBy reports whether the certificate c comes from the token's cluster and is at least as new as the token.
-func (t *Token) isSupersededBy(c *x509.Certificate) bool {
+// isSupersededByCert reports whether the certificate c comes from the token's cluster and is at least as new as the token.
+func (t *Token) isSupersededByCert(c *x509.Certificate) bool {
 	return t.trustsIssuerOf(c) && !c.NotBefore.Before(t.cert.Leaf.NotBefore)
 }
 
@@ -192,8 +192,8 @@ func (t *Token) Name() string { return t.cert.Leaf.Subject.CommonName }
 // in a token that was created without a coordinator.
 func (t *Token) Addresses() CoordinatorAddresses { return t.addresses }
 
-// RequirePromisedRole returns an error unless the token can be exchanged for a certificate with one of the given roles.
-func (t *Token) RequirePromisedRole(roles ...Role) error {
+// RequireGrantsRole returns an error unless the token can be exchanged for a certificate with one of the given roles.
+func (t *Token) RequireGrantsRole(roles ...Role) error {
 	promised := mtls.RolesIn(t.cert.Leaf, mtls.PromisePrefix)
 	if slices.ContainsFunc(roles, func(r Role) bool { return slices.Contains(promised, r) }) {
 		return nil

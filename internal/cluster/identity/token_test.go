@@ -31,10 +31,10 @@ func TestToken_RejectsMalformedText(t *testing.T) {
 		}
 	}
 	got, err := ParseToken(text)
-	if err != nil || got.RequirePromisedRole(Operator, Client) != nil {
+	if err != nil || got.RequireGrantsRole(Operator, Client) != nil {
 		t.Errorf("got %v, %v; want a token for a client", got, err)
 	}
-	wantError(t, got.RequirePromisedRole(Worker), "the token anna is for a client", "a worker token is needed")
+	wantError(t, got.RequireGrantsRole(Worker), "the token anna is for a client", "a worker token is needed")
 	_, err = ParseToken(text[:len(text)-9])
 	wantError(t, err, "broken", "was all of it copied")
 	_, err = ParseToken("password")

@@ -56,7 +56,7 @@ const lostOutputNotice = "millrace: log incomplete: some output on this worker w
 type Writer struct {
 	workerName string
 	store      store.Store
-	log        *slog.Logger
+	logger     *slog.Logger
 
 	writeCtx     context.Context // the context of all writes to the store
 	cancelWrites context.CancelFunc
@@ -68,21 +68,21 @@ type Writer struct {
 }
 
 type jobLog struct {
-	jobID             uint64
-	latestLease       *workpb.LeaseProof // the job's latest lease, which authorizes the writes
-	startedAt         time.Time
-	totalBytes        int
-	bufferedPage      *pb.LogPage
-	lastEntryText     strings.Builder // the text of the last entry in bufferedPage
-	bufferedBytes     int
-	pendingLossNotice *pb.LogEntry // a notice that text was lost, to put at the start of the next page
-	flushTimer        *time.Timer
-	inFlightWrites    sync.WaitGroup // the writes of this job's pages
+	jobID                 uint64
+	authorizingLease      *workpb.LeaseProof // the job's latest lease, which authorizes the writes
+	startedAt             time.Time
+	totalBytes            int
+	bufferedPage          *pb.LogPage
+	lastEntryText         strings.Builder // the text of the last entry in bufferedPage
+	bufferedBytes         int
+	pendingLostTextNotice *pb.LogEntry // a notice that text was lost, to put at the start of the next page
+	flushTimer            *time.Timer
+	inFlightWrites        sync.WaitGroup // the writes of this job's pages
 }
 
 // New returns a worker's Writer, which writes to a store.
 func New(worker string, logStore store.Store, log *slog.Logger) *Writer {
-	w := &Writer{workerName: worker, store: logStore, log: log, logsByJobID: make(map[uint64]*jobLog)}
+	w := &Writer{workerName: worker, store: logStore, logger: log, logsByJobID: make(map[uint64]*jobLog)}
 	w.writeCtx, w.cancelWrites = context.WithCancel(context.Background())
 	return w
 }
@@ -94,8 +94,8 @@ func (w *Writer) Append(lease *workpb.LeaseProof, stage string, batch uint64, at
 	}
 }
 
-// AppendForwarded logs an entry on behalf of another worker. It works only if the store accepts writes without a lease.
-func (w *Writer) AppendForwarded(job uint64, e *pb.LogEntry) {
+// AppendForOtherWorker logs an entry on behalf of another worker. It works only if the store accepts writes without a lease.
+func (w *Writer) AppendForOtherWorker(job uint64, e *pb.LogEntry) {
 	w.appendEntry(&workpb.LeaseProof{Range: &pb.Range{Job: job}}, proto.CloneOf(e), []byte(e.GetText()))
 }
 
@@ -113,7 +113,7 @@ func (w *Writer) appendEntry(lease *workpb.LeaseProof, e *pb.LogEntry, text []by
 		l = &jobLog{jobID: job, startedAt: time.Now(), bufferedPage: &pb.LogPage{}}
 		w.logsByJobID[job] = l
 	}
-	l.latestLease = lease
+	l.authorizingLease = lease
 
 	// The text that exceeds the limit is replaced with a notice, and all later text is discarded.
 	if l.totalBytes > maxJobLogBytes {
@@ -208,8 +208,8 @@ func (w *Writer) startFlush(l *jobLog) {
 		l.flushTimer.Stop()
 		l.flushTimer = nil
 	}
-	if l.pendingLossNotice != nil {
-		l.bufferedPage.Entries = slices.Insert(l.bufferedPage.Entries, 0, l.pendingLossNotice)
+	if l.pendingLostTextNotice != nil {
+		l.bufferedPage.Entries = slices.Insert(l.bufferedPage.Entries, 0, l.pendingLostTextNotice)
 	}
 	if len(l.bufferedPage.Entries) == 0 {
 		return
@@ -220,7 +220,7 @@ func (w *Writer) startFlush(l *jobLog) {
 	hasText := l.bufferedBytes > 0
 	l.bufferedPage = &pb.LogPage{}
 	l.bufferedBytes = 0
-	l.pendingLossNotice = nil
+	l.pendingLostTextNotice = nil
 	if err != nil { // Marshal fails if a stage's name is not UTF-8
 		w.recordLostPage(l, first, hasText, err)
 		return
@@ -233,7 +233,7 @@ func (w *Writer) startFlush(l *jobLog) {
 	uniqueSuffix := strings.ToLower(rand.Text()[:8])
 	name := output.LogName(l.jobID, time.Now(), uniqueSuffix)
 	w.inFlightBytes += len(page)
-	ctx := remote.WithLease(w.writeCtx, l.latestLease)
+	ctx := remote.WithLease(w.writeCtx, l.authorizingLease)
 	l.inFlightWrites.Add(1)
 	w.inFlightWrites.Go(func() {
 		defer l.inFlightWrites.Done()
@@ -255,10 +255,10 @@ func (w *Writer) startFlush(l *jobLog) {
 // once more after that. If hasText is false, the lost page held only an earlier notice. The caller holds mu.
 func (w *Writer) recordLostPage(l *jobLog, first *pb.LogEntry, hasText bool, err error) {
 	if hasText {
-		w.log.Warn("part of a job's log is lost", "job", l.jobID, "error", err)
+		w.logger.Warn("part of a job's log is lost", "job", l.jobID, "error", err)
 	}
-	if l.pendingLossNotice == nil {
-		l.pendingLossNotice = first
+	if l.pendingLostTextNotice == nil {
+		l.pendingLostTextNotice = first
 		first.Text = lostOutputNotice
 	}
 

@@ -95,7 +95,7 @@ func leaseForJob(job uint64) *workpb.LeaseProof {
 }
 
 // A store outage leaves exactly one notice in the log, even if the program writes nothing afterwards.
-func TestWriter_StoreOutageLeavesOneLossNotice(t *testing.T) {
+func TestWriter_StoreOutageLeavesOneLostTextNotice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		in := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{})
 		b := New("w1", in, slog.New(slog.DiscardHandler))
@@ -135,7 +135,7 @@ func (f *failingStore) Create(ctx context.Context, name string, content io.Reade
 	return f.Store.Create(ctx, name, content)
 }
 
-func TestWriter_TriesLossNoticeOnceAfterJobEnds(t *testing.T) {
+func TestWriter_TriesLostTextNoticeOnceAfterJobEnds(t *testing.T) {
 	for failures, want := range map[int64]string{1: "w1 1/1#1: " + lostOutputNotice, 2: ""} {
 		synctest.Test(t, func(t *testing.T) {
 			in := &failingStore{Store: store.NewMemory()}

@@ -22,7 +22,7 @@ func Connect(ctx context.Context, coordinator grpc.ClientConnInterface, lease *w
 	// The call outlives ctx, so ctx may cancel it only until it has been paired.
 	callCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	detachFromCtx := context.AfterFunc(ctx, cancel)
-	stream, err := openPairedStream(callCtx, coordinator, lease)
+	stream, err := openRelayAndAwaitPeer(callCtx, coordinator, lease)
 	if detachedInTime := detachFromCtx(); !detachedInTime {
 		err = context.Cause(ctx)
 	}
@@ -41,9 +41,9 @@ func Connect(ctx context.Context, coordinator grpc.ClientConnInterface, lease *w
 	return &relayedConn{PipeReader: incomingReader, PipeWriter: outgoingWriter, cancelCall: cancel}, nil
 }
 
-// openPairedStream starts a Relay call and presents the lease. It then waits for the server's first message, which is
+// openRelayAndAwaitPeer starts a Relay call and presents the lease. It then waits for the server's first message, which is
 // empty and signals that the other side has connected.
-func openPairedStream(
+func openRelayAndAwaitPeer(
 	ctx context.Context, coordinator grpc.ClientConnInterface, lease *workpb.LeaseProof,
 ) (workpb.RelayService_RelayClient, error) {
 	stream, err := workpb.NewRelayServiceClient(coordinator).Relay(ctx)

@@ -51,8 +51,8 @@ func withTestRelay(t *testing.T, test func(*testRelay)) {
 		t.Cleanup(func() {
 			time.Sleep(2 * closeGracePeriod)
 			r.server.mu.Lock()
-			if len(r.server.callsByJobID) > 0 {
-				t.Errorf("%d jobs still have calls", len(r.server.callsByJobID))
+			if len(r.server.endpointsByJobID) > 0 {
+				t.Errorf("%d jobs still have calls", len(r.server.endpointsByJobID))
 			}
 			r.server.mu.Unlock()
 			r.conn.Close()

@@ -18,8 +18,8 @@ import (
 // A relayed connection consists of two calls to the server, one from a job's driver and one from an executor. Each is
 // the other's peer. Serve takes a call through these steps:
 //
-//  1. registerCall adds the call to its job, and cancels the calls that it supersedes.
-//  2. pairCall waits for a peer. Any number of executors may be waiting, but only one call of the driver.
+//  1. registerEndpoint adds the call to its job, and cancels the calls that it supersedes.
+//  2. awaitPeerEndpoint waits for a peer. Any number of executors may be waiting, but only one call of the driver.
 //  3. sendToWorker and receiveFromWorker copy data until either call ends. They pass messages over an unbuffered
 //     channel, so a slow receiver slows down the sender instead of filling the server's memory.
 
@@ -37,32 +37,32 @@ var (
 
 // Server pairs the calls of drivers and executors. The zero value is ready, and safe for concurrent use.
 type Server struct {
-	mu           sync.Mutex
-	callsByJobID map[uint64]*jobCalls // the jobs that have calls
+	mu               sync.Mutex
+	endpointsByJobID map[uint64]*jobEndpoints // the jobs that have calls
 }
 
-// jobCalls has the calls of one job. Server.mu guards it.
-type jobCalls struct {
-	openCalls        map[*relayCall]bool
-	waitingDriver    *relayCall      // the driver's call that waits for an executor; may be nil
-	waitingExecutors chan *relayCall // unbuffered, so it never holds a call that has ended
+// jobEndpoints has the calls of one job. Server.mu guards it.
+type jobEndpoints struct {
+	openEndpoints    map[*relayEndpoint]bool
+	waitingDriver    *relayEndpoint      // the driver's call that waits for an executor; may be nil
+	waitingExecutors chan *relayEndpoint // unbuffered, so it never holds a call that has ended
 }
 
-// relayCall is one end of a connection.
-type relayCall struct {
+// relayEndpoint is one end of a connection.
+type relayEndpoint struct {
 	driverWorkerName string // the worker's name if the caller is a driver; empty for an executor
 	ctx              context.Context
 	cancel           context.CancelCauseFunc
-	pairedDriver     chan *relayCall // on an executor's call, receives the driver's call when the two are paired
-	receivedData     chan []byte     // the data that this call's worker sends; closed after its last message
+	pairedDriver     chan *relayEndpoint // on an executor's call, receives the driver's call when the two are paired
+	receivedData     chan []byte         // the data that this call's worker sends; closed after its last message
 }
 
-func (c *relayCall) isDriver() bool { return c.driverWorkerName != "" }
+func (c *relayEndpoint) isDriver() bool { return c.driverWorkerName != "" }
 
 // Serve pairs a call with a call from the other side, and copies bytes until either call or ctx ends. The caller
 // must already have read and checked the proof. The gRPC handler must return as soon as Serve returns.
 func (s *Server) Serve(ctx context.Context, proof *workpb.LeaseProof, stream workpb.RelayService_RelayServer) error {
-	c := &relayCall{pairedDriver: make(chan *relayCall, 1), receivedData: make(chan []byte)}
+	c := &relayEndpoint{pairedDriver: make(chan *relayEndpoint, 1), receivedData: make(chan []byte)}
 	c.ctx, c.cancel = context.WithCancelCause(ctx)
 	defer c.cancel(nil)
 	if proof.GetKind() != pb.LeaseKind_LEASE_KIND_EXECUTE {
@@ -70,9 +70,9 @@ func (s *Server) Serve(ctx context.Context, proof *workpb.LeaseProof, stream wor
 	}
 
 	jobID := proof.GetRange().GetJob()
-	j := s.registerCall(jobID, c)
-	defer s.unregisterCall(jobID, c)
-	peer := s.pairCall(j, c)
+	j := s.registerEndpoint(jobID, c)
+	defer s.unregisterEndpoint(jobID, c)
+	peer := s.awaitPeerEndpoint(j, c)
 	if peer == nil {
 		return context.Cause(c.ctx)
 	}
@@ -91,24 +91,24 @@ func (s *Server) Serve(ctx context.Context, proof *workpb.LeaseProof, stream wor
 	}
 }
 
-// registerCall registers a call. A new call from a driver replaces any driver's call that still waits for an executor.
-// If the driver has moved to another worker, registerCall also ends the old driver's connections, so that the executors
+// registerEndpoint registers a call. A new call from a driver replaces any driver's call that still waits for an executor.
+// If the driver has moved to another worker, registerEndpoint also ends the old driver's connections, so that the executors
 // reconnect.
-func (s *Server) registerCall(jobID uint64, c *relayCall) *jobCalls {
+func (s *Server) registerEndpoint(jobID uint64, c *relayEndpoint) *jobEndpoints {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	if s.callsByJobID == nil {
-		s.callsByJobID = map[uint64]*jobCalls{}
+	if s.endpointsByJobID == nil {
+		s.endpointsByJobID = map[uint64]*jobEndpoints{}
 	}
-	j := s.callsByJobID[jobID]
+	j := s.endpointsByJobID[jobID]
 	if j == nil {
-		j = &jobCalls{openCalls: map[*relayCall]bool{}, waitingExecutors: make(chan *relayCall)}
-		s.callsByJobID[jobID] = j
+		j = &jobEndpoints{openEndpoints: map[*relayEndpoint]bool{}, waitingExecutors: make(chan *relayEndpoint)}
+		s.endpointsByJobID[jobID] = j
 	}
 
 	if c.isDriver() {
-		for other := range j.openCalls {
+		for other := range j.openEndpoints {
 			isFromOldDriver := other.isDriver() && other.driverWorkerName != c.driverWorkerName
 			if isFromOldDriver || other == j.waitingDriver {
 				other.cancel(errDriverReplaced)
@@ -116,22 +116,22 @@ func (s *Server) registerCall(jobID uint64, c *relayCall) *jobCalls {
 		}
 		j.waitingDriver = c
 	}
-	j.openCalls[c] = true
+	j.openEndpoints[c] = true
 	return j
 }
 
-func (s *Server) unregisterCall(jobID uint64, c *relayCall) {
+func (s *Server) unregisterEndpoint(jobID uint64, c *relayEndpoint) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	j := s.callsByJobID[jobID]
-	delete(j.openCalls, c)
-	if len(j.openCalls) == 0 {
-		delete(s.callsByJobID, jobID)
+	j := s.endpointsByJobID[jobID]
+	delete(j.openEndpoints, c)
+	if len(j.openEndpoints) == 0 {
+		delete(s.endpointsByJobID, jobID)
 	}
 }
 
-// pairCall waits for a call's peer. It returns nil if the call ends first.
-func (s *Server) pairCall(j *jobCalls, c *relayCall) *relayCall {
+// awaitPeerEndpoint waits for a call's peer. It returns nil if the call ends first.
+func (s *Server) awaitPeerEndpoint(j *jobEndpoints, c *relayEndpoint) *relayEndpoint {
 	if !c.isDriver() {
 		select {
 		case j.waitingExecutors <- c:
@@ -141,7 +141,7 @@ func (s *Server) pairCall(j *jobCalls, c *relayCall) *relayCall {
 		}
 	}
 
-	var executor *relayCall
+	var executor *relayEndpoint
 	select {
 	case executor = <-j.waitingExecutors:
 		executor.pairedDriver <- c
@@ -157,7 +157,7 @@ func (s *Server) pairCall(j *jobCalls, c *relayCall) *relayCall {
 }
 
 // sendToWorker tells the worker that it has a peer, and then sends all of the peer's data.
-func (c *relayCall) sendToWorker(to workpb.RelayService_RelayServer, from <-chan []byte) error {
+func (c *relayEndpoint) sendToWorker(to workpb.RelayService_RelayServer, from <-chan []byte) error {
 	var data []byte // the first message is empty
 	for open := true; open; {
 		if err := to.Send(&workpb.RelayResponse{Data: data}); err != nil {
@@ -173,7 +173,7 @@ func (c *relayCall) sendToWorker(to workpb.RelayService_RelayServer, from <-chan
 }
 
 // receiveFromWorker passes the worker's messages to the peer, one at a time.
-func (c *relayCall) receiveFromWorker(from workpb.RelayService_RelayServer) {
+func (c *relayEndpoint) receiveFromWorker(from workpb.RelayService_RelayServer) {
 	for {
 		request, err := from.Recv()
 		size := len(request.GetData())

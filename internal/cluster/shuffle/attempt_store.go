@@ -16,7 +16,7 @@ import (
 // implements that interface on top of the workers' disks, with the cluster's store as the fallback. The producer of an
 // output is the worker that wrote it, and the partner keeps its second copy. Both are the output's shuffle servers.
 //
-// While the attempt runs, its AttemptStore records where the output went and which workers failed. AnnotateOutcome
+// While the attempt runs, its AttemptStore records where the output went and which workers failed. AddShuffleServersToOutcome
 // and UnreachableWorkers then report this for the coordinator.
 
 // AttemptStore is the store for the inputs and the output of one attempt. It reads the inputs from the workers that
@@ -28,7 +28,7 @@ type AttemptStore struct {
 	serversByInput       map[string][]*workpb.ShuffleServer // by the object's name, the producer first
 	peers                map[peerKey]*peerConn
 	firstUnreadableInput atomic.Pointer[string] // the first input that could not be read
-	peerWaits            peerWaitTracker
+	peerReadWaits        peerReadWaitTracker
 
 	partner              *workpb.ShuffleServer // nil if the output must go to the store
 	isOutputLocal        bool                  // the output is complete on this worker and on the partner
@@ -109,14 +109,14 @@ func (a *AttemptStore) Create(ctx context.Context, name string, content io.Reade
 		return a.Store.Create(ctx, name, content)
 	}
 
-	w, err := a.server.createFile(&outputFile{objectName: name, uploadLease: remote.LeaseOf(ctx)})
+	w, err := a.server.createFile(&outputFile{objectName: name, leaseForUpload: remote.LeaseOf(ctx)})
 	if err != nil {
 		// If the attempt needs the worker's folder for anything else, it will report the error itself.
 		return a.Store.Create(ctx, name, content)
 	}
 	defer w.diskFile.Close()
 
-	fallback, err := a.writeBothCopies(ctx, w, content)
+	fallback, err := a.writeToDiskAndPartner(ctx, w, content)
 	a.isOutputLocal = err == nil && fallback == nil
 	if a.isOutputLocal {
 		return nil
@@ -128,14 +128,14 @@ func (a *AttemptStore) Create(ctx context.Context, name string, content io.Reade
 	return a.Store.Create(ctx, name, fallback)
 }
 
-// writeBothCopies writes the content to this worker's disk and to the partner. If either copy can't be kept, it returns
+// writeToDiskAndPartner writes the content to this worker's disk and to the partner. If either copy can't be kept, it returns
 // a fallback reader, which yields the whole content again. It returns an error only if the content can't be read.
-func (a *AttemptStore) writeBothCopies(ctx context.Context, w *fileWriter, content io.Reader) (fallback io.Reader, _ error) {
+func (a *AttemptStore) writeToDiskAndPartner(ctx context.Context, w *fileWriter, content io.Reader) (fallback io.Reader, _ error) {
 	ctx, abort := context.WithCancel(ctx)
 	defer abort()
 
-	partner := a.connectToPeer(peerKey{address: a.partner.Address, incarnation: a.partner.Incarnation, sendsCopies: true})
-	sender := startCopySender(ctx, partner, w.file.objectName, w.diskFile)
+	partner := a.connectToPeer(peerKey{address: a.partner.Address, incarnation: a.partner.Incarnation, isForPartnerCopies: true})
+	sender := startPartnerCopySender(ctx, partner, w.file.objectName, w.diskFile)
 	written, unwritten, err := w.copyUntilDiskFull(content, sender.notifyFileSize)
 	if err != nil {
 		return nil, err
@@ -147,7 +147,7 @@ func (a *AttemptStore) writeBothCopies(ctx context.Context, w *fileWriter, conte
 
 	if !partner.isLoopback { // count the remaining time as waiting for the network
 		defer linkwait.On(ctx, linkwait.Worker)()
-		defer a.peerWaits.beginWait(a.partner.Worker)()
+		defer a.peerReadWaits.beginWait(a.partner.Worker)()
 	}
 	if err := sender.finish(); err != nil {
 		a.server.config.Logger.Debug("an output goes to the store, because its copy has failed", "partner", a.partner.Worker, "error", err)
@@ -166,9 +166,9 @@ func (a *AttemptStore) Delete(ctx context.Context, name string) error {
 	return a.Store.Delete(ctx, name) // delete it from the store too, in case it was moved there
 }
 
-// AnnotateOutcome records in a successful attempt's outcome which workers hold its output, and which worker it could
+// AddShuffleServersToOutcome records in a successful attempt's outcome which workers hold its output, and which worker it could
 // not reach.
-func (a *AttemptStore) AnnotateOutcome(outcome *workpb.Outcome) {
+func (a *AttemptStore) AddShuffleServersToOutcome(outcome *workpb.Outcome) {
 	outcome.UnreachablePartner = a.firstUnconnectableServer()
 	if a.isOutputLocal && outcome.GetOutput().GetObject() != "" {
 		outcome.Output.ShuffleServer = &workpb.ShuffleServer{
@@ -252,7 +252,7 @@ func (a *AttemptStore) UnreachableWorkers(ctx context.Context) []string {
 			if peer == nil || slices.Contains(names, from.GetWorker()) {
 				continue
 			}
-			if peer.probeUnreachable(ctx) {
+			if peer.awaitDialAndCheckBroken(ctx) {
 				names = append(names, from.GetWorker())
 			}
 		}

@@ -26,7 +26,7 @@ type failoverReader struct {
 }
 
 func (r *failoverReader) Read(into []byte) (int, error) {
-	endWait := r.attemptStore.peerWaits.beginWait(r.sourceWorker)
+	endWait := r.attemptStore.peerReadWaits.beginWait(r.sourceWorker)
 	n, err := r.source.Read(into)
 	endWait()
 	r.offset += int64(n)
@@ -60,7 +60,7 @@ func (r *failoverReader) openNextSource(cause error) error {
 			open = a.peers[peerKeyForReads(server)].openRange
 		}
 
-		endWait := a.peerWaits.beginWait(r.sourceWorker)
+		endWait := a.peerReadWaits.beginWait(r.sourceWorker)
 		source, err := open(r.ctx, r.object, r.offset, r.remainingBytes)
 		endWait()
 		if err == nil {

@@ -16,20 +16,20 @@ import (
 )
 
 // Migration moves outputs from the worker's disk to the store. It has three causes: another worker can't reach this
-// one (MigrateJob), the disk is full (MigrateToFreeDisk), or the worker is leaving (Drain). Each of them first stops
+// one (MigrateJobOutputsToStore), the disk is full (MigrateToFreeDisk), or the worker is leaving (Drain). Each of them first stops
 // new outputs from being kept, and then calls moveToStore. A file is deleted only after its upload, so a reader that
 // no longer finds it on the worker finds it in the store.
 
-// MigrateJob moves a job's outputs to the store, because another worker can't reach this worker. The job's later
+// MigrateJobOutputsToStore moves a job's outputs to the store, because another worker can't reach this worker. The job's later
 // outputs go to the store too. New outputs of other jobs also go there for a while (see localOutputCooldown).
-func (s *Server) MigrateJob(ctx context.Context, jobID uint64) {
+func (s *Server) MigrateJobOutputsToStore(ctx context.Context, jobID uint64) {
 	s.mu.Lock()
-	s.getOrCreateJob(jobID).isMigrated = true
+	s.getOrCreateJob(jobID).outputsMovedToStore = true
 	files := s.listCompleteFiles(jobID)
 	// Start a cooldown only if this process has a part in the job. Otherwise the files were lost with the worker's
 	// previous process, and this one may well be reachable.
-	if len(files) > 0 || s.jobsAcceptingCopies[jobID] {
-		s.cooldownEndsAt = time.Now().Add(localOutputCooldown)
+	if len(files) > 0 || s.jobsServedAsPartner[jobID] {
+		s.refuseNewOutputsUntil = time.Now().Add(localOutputCooldown)
 	}
 	s.mu.Unlock()
 
@@ -42,7 +42,7 @@ func (s *Server) MigrateToFreeDisk(ctx context.Context) bool {
 	s.mu.Lock()
 	files := s.listCompleteFiles(allJobs)
 	if len(files) > 0 {
-		s.cooldownEndsAt = time.Now().Add(localOutputCooldown)
+		s.refuseNewOutputsUntil = time.Now().Add(localOutputCooldown)
 	}
 	s.mu.Unlock()
 
@@ -116,7 +116,7 @@ func (s *Server) isDraining() bool {
 func (s *Server) uploadIfMissing(ctx context.Context, f *outputFile) error {
 	f.uploadMu.Lock()
 	defer f.uploadMu.Unlock()
-	ctx, cancel := context.WithCancel(remote.WithLease(ctx, f.uploadLease))
+	ctx, cancel := context.WithCancel(remote.WithLease(ctx, f.leaseForUpload))
 	defer cancel()
 	defer context.AfterFunc(f.lifetime, cancel)()
 

@@ -55,7 +55,7 @@ func ListenAddress(host, setting string) string {
 }
 
 // TLSNetworkConfig returns a NetworkConfig with TLS between workers.
-func TLSNetworkConfig(listen string, reloader *identity.Reloader) NetworkConfig {
+func TLSNetworkConfig(listen string, reloader *identity.CertReloader) NetworkConfig {
 	return NetworkConfig{
 		ListenAddress:     listen,
 		ServerCredentials: reloader.ServerCredentials(),

@@ -24,13 +24,13 @@ import (
 
 // outputFile is an output on the worker's disk.
 type outputFile struct {
-	objectName    string
-	uploadLease   *workpb.LeaseProof // authorizes a later upload
-	isPartnerCopy bool               // another worker has produced the output
-	path          string
-	sizeBytes     int64
-	isComplete    bool
-	checksum      uint32 // the CRC-32 of the content, verified before an upload
+	objectName     string
+	leaseForUpload *workpb.LeaseProof // authorizes a later upload
+	isPartnerCopy  bool               // another worker has produced the output
+	path           string
+	sizeBytes      int64
+	isComplete     bool
+	checksum       uint32 // the CRC-32 of the content, verified before an upload
 	// lifetime ends when the file is dropped.
 	lifetime    context.Context
 	endLifetime context.CancelFunc
@@ -55,12 +55,12 @@ func (s *Server) createFile(f *outputFile) (*fileWriter, error) {
 
 	jobID := output.JobOf(f.objectName)
 	isDuplicate := s.filesByObject[f.objectName] != nil
-	isUnwantedCopy := f.isPartnerCopy && !s.jobsAcceptingCopies[jobID]
-	refusesNewOutputs := s.draining || time.Now().Before(s.cooldownEndsAt)
+	isUnwantedCopy := f.isPartnerCopy && !s.jobsServedAsPartner[jobID]
+	refusesNewOutputs := s.draining || time.Now().Before(s.refuseNewOutputsUntil)
 	if isDuplicate || isUnwantedCopy || refusesNewOutputs {
 		return nil, errCannotKeepLocally
 	}
-	if job := s.getOrCreateJob(jobID); job.isMigrated {
+	if job := s.getOrCreateJob(jobID); job.outputsMovedToStore {
 		return nil, errCannotKeepLocally
 	}
 
@@ -133,15 +133,15 @@ func (s *Server) commitFile(f *outputFile) error {
 	if s.filesByObject[f.objectName] != f || s.draining {
 		return errCannotKeepLocally
 	}
-	if job := s.getOrCreateJob(output.JobOf(f.objectName)); job.isMigrated {
+	if job := s.getOrCreateJob(output.JobOf(f.objectName)); job.outputsMovedToStore {
 		return errCannotKeepLocally
 	}
 	f.isComplete = true
 	return nil
 }
 
-// completeFile returns an object's finished file, or nil.
-func (s *Server) completeFile(object string) *outputFile {
+// findCompleteFile returns an object's finished file, or nil.
+func (s *Server) findCompleteFile(object string) *outputFile {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if f := s.filesByObject[object]; f != nil && f.isComplete {
@@ -152,7 +152,7 @@ func (s *Server) completeFile(object string) *outputFile {
 
 // openLocalRange reads a range of an output on the disk, like store.Store's Read.
 func (s *Server) openLocalRange(_ context.Context, object string, offset, length int64) (io.ReadCloser, error) {
-	f := s.completeFile(object)
+	f := s.findCompleteFile(object)
 	if f == nil {
 		return nil, store.ErrMissing
 	}

@@ -18,8 +18,8 @@ import (
 )
 
 // An output that stays on the worker that produced it has a second copy on another worker, the partner. This file
-// contains both ends of that transfer: the producer sends the copy (copySender), and the partner receives it
-// (copyService). If either worker is lost, the other one uploads the output (Server.RepairOutputs).
+// contains both ends of that transfer: the producer sends the copy (partnerCopySender), and the partner receives it
+// (partnerCopyService). If either worker is lost, the other one uploads the output (Server.UploadSurvivingCopies).
 
 const (
 	copyChunkBytes = 256 << 10
@@ -34,18 +34,18 @@ const (
 // partner.
 var copyStallTimeout = 30 * time.Second
 
-// copySender sends a file to the partner while the file is being written. It reads from the disk, so that a slow
+// partnerCopySender sends a file to the partner while the file is being written. It reads from the disk, so that a slow
 // partner neither stalls the query nor makes the producer buffer its output.
-type copySender struct {
+type partnerCopySender struct {
 	sizeUpdates chan int64 // the file's latest size; closed only if the file is complete
 	result      chan error
 	stallTimer  *time.Timer // runs while streamToPartner waits for the partner
 }
 
-// startCopySender starts to send a file. If ctx ends before finish is called, the partner discards what it has
+// startPartnerCopySender starts to send a file. If ctx ends before finish is called, the partner discards what it has
 // received.
-func startCopySender(ctx context.Context, partner *peerConn, object string, disk io.ReaderAt) *copySender {
-	c := &copySender{sizeUpdates: make(chan int64, 1), result: make(chan error, 1)}
+func startPartnerCopySender(ctx context.Context, partner *peerConn, object string, disk io.ReaderAt) *partnerCopySender {
+	c := &partnerCopySender{sizeUpdates: make(chan int64, 1), result: make(chan error, 1)}
 	go func() {
 		ctx, cancel := context.WithCancelCause(ctx)
 		defer cancel(nil)
@@ -62,7 +62,7 @@ func startCopySender(ctx context.Context, partner *peerConn, object string, disk
 }
 
 // notifyFileSize reports that the file has grown. It never blocks, because it replaces an update that is still unread.
-func (c *copySender) notifyFileSize(size int64) {
+func (c *partnerCopySender) notifyFileSize(size int64) {
 	select {
 	case <-c.sizeUpdates:
 	default:
@@ -71,13 +71,13 @@ func (c *copySender) notifyFileSize(size int64) {
 }
 
 // finish declares the file complete, and waits until the partner has all of it.
-func (c *copySender) finish() error {
+func (c *partnerCopySender) finish() error {
 	close(c.sizeUpdates)
 	return <-c.result
 }
 
 // streamToPartner sends the file's bytes as they appear on the disk, until the file is complete.
-func (c *copySender) streamToPartner(ctx context.Context, partner *peerConn, object string, disk io.ReaderAt) error {
+func (c *partnerCopySender) streamToPartner(ctx context.Context, partner *peerConn, object string, disk io.ReaderAt) error {
 	if err := partner.awaitConnection(ctx); err != nil {
 		return err
 	}
@@ -118,20 +118,20 @@ func (c *copySender) streamToPartner(ctx context.Context, partner *peerConn, obj
 	return err
 }
 
-// AcceptCopies opens the port, and lets the producers of a job write their second copies to this worker.
-func (s *Server) AcceptCopies(jobID uint64) {
+// AcceptPartnerCopies opens the port, and lets the producers of a job write their second copies to this worker.
+func (s *Server) AcceptPartnerCopies(jobID uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.jobsAcceptingCopies[jobID] = true
+	s.jobsServedAsPartner[jobID] = true
 	s.ensurePortOpen()
 }
 
-// StopAcceptingCopies undoes AcceptCopies, and returns the job's copies for the caller to drop. This can't wait for
+// StopAcceptingPartnerCopies undoes AcceptPartnerCopies, and returns the job's copies for the caller to drop. This can't wait for
 // EndJob, because by then other workers may have sent the copies of a retry.
-func (s *Server) StopAcceptingCopies(jobID uint64) (objects []string) {
+func (s *Server) StopAcceptingPartnerCopies(jobID uint64) (objects []string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	delete(s.jobsAcceptingCopies, jobID)
+	delete(s.jobsServedAsPartner, jobID)
 	s.closePortIfIdle()
 
 	for object, f := range s.filesByObject {
@@ -142,14 +142,14 @@ func (s *Server) StopAcceptingCopies(jobID uint64) (objects []string) {
 	return objects
 }
 
-// copyService adds writes to the service that a worker offers to other workers.
-type copyService struct {
+// partnerCopyService adds writes to the service that a worker offers to other workers.
+type partnerCopyService struct {
 	workpb.StoreServiceServer
 	server *Server
 }
 
 // CreateObject receives a copy, and acknowledges it once it can be read.
-func (c copyService) CreateObject(stream workpb.StoreService_CreateObjectServer) error {
+func (c partnerCopyService) CreateObject(stream workpb.StoreService_CreateObjectServer) error {
 	s := c.server
 	if err := identity.RequireRole(stream.Context(), identity.Worker); err != nil {
 		return err
@@ -169,21 +169,21 @@ func (c copyService) CreateObject(stream workpb.StoreService_CreateObjectServer)
 	}
 
 	uploadLease := &workpb.LeaseProof{Worker: s.config.WorkerName, Range: lease.GetRange()}
-	w, err := s.createFile(&outputFile{objectName: object, uploadLease: uploadLease, isPartnerCopy: true})
+	w, err := s.createFile(&outputFile{objectName: object, leaseForUpload: uploadLease, isPartnerCopy: true})
 	if err != nil {
 		return err
 	}
 	defer w.diskFile.Close()
 
-	if err := w.receiveCopy(first.GetData(), stream); err != nil {
+	if err := w.receivePartnerCopy(first.GetData(), stream); err != nil {
 		s.DropOutputs(object)
 		return err
 	}
 	return stream.SendAndClose(&workpb.CreateObjectResponse{})
 }
 
-// receiveCopy writes a first chunk and the rest of its stream. It keeps the file only if the stream ends cleanly.
-func (w *fileWriter) receiveCopy(chunk []byte, stream workpb.StoreService_CreateObjectServer) error {
+// receivePartnerCopy writes a first chunk and the rest of its stream. It keeps the file only if the stream ends cleanly.
+func (w *fileWriter) receivePartnerCopy(chunk []byte, stream workpb.StoreService_CreateObjectServer) error {
 	for {
 		if err := w.appendChunk(chunk); err != nil {
 			return err
@@ -199,11 +199,11 @@ func (w *fileWriter) receiveCopy(chunk []byte, stream workpb.StoreService_Create
 	}
 }
 
-// RepairOutputs uploads outputs whose other copy is lost, and keeps serving them. It tries until each output is in the
+// UploadSurvivingCopies uploads outputs whose other copy is lost, and keeps serving them. It tries until each output is in the
 // store or no longer needed, or until ctx ends.
-func (s *Server) RepairOutputs(ctx context.Context, objects []string) {
+func (s *Server) UploadSurvivingCopies(ctx context.Context, objects []string) {
 	for {
-		err := s.tryRepairOutputs(ctx, objects)
+		err := s.tryUploadSurvivingCopies(ctx, objects)
 		if err == nil || ctx.Err() != nil {
 			return
 		}
@@ -217,14 +217,14 @@ func (s *Server) RepairOutputs(ctx context.Context, objects []string) {
 	}
 }
 
-func (s *Server) tryRepairOutputs(ctx context.Context, objects []string) error {
+func (s *Server) tryUploadSurvivingCopies(ctx context.Context, objects []string) error {
 	s.repairMu.Lock()
 	defer s.repairMu.Unlock()
 
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentUploads)
 	for _, object := range objects {
-		f := s.completeFile(object)
+		f := s.findCompleteFile(object)
 		if f == nil {
 			continue
 		}

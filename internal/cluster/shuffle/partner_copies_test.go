@@ -27,7 +27,7 @@ func (s testCluster) writeBothCopies() (producer, partner *Server, written *work
 func TestRead_FailsOverToPartner(t *testing.T) {
 	s := newTestCluster(t)
 	producer, partner, written := s.writeBothCopies()
-	if partner.completeFile(testObject) == nil {
+	if partner.findCompleteFile(testObject) == nil {
 		t.Fatal("the attempt has ended before its copy was complete")
 	}
 	from := must.Get(storeWithInputs(s.newWorker("reader", 0), written).Read(t.Context(), testObject, 0, -1))
@@ -38,14 +38,14 @@ func TestRead_FailsOverToPartner(t *testing.T) {
 	}
 }
 
-func TestRead_ReportsClosedPortAfterFailover(t *testing.T) {
+func TestRead_ReportsUnreachablePeerDespiteFailover(t *testing.T) {
 	s := newTestCluster(t)
 	producer, _, written := s.writeBothCopies()
 	readAndMark := func() *workpb.ShuffleServer {
 		outputs := storeWithInputs(s.newWorker("reader", 0), written)
 		s.assertHasContent(outputs)
 		var outcome workpb.Outcome
-		outputs.AnnotateOutcome(&outcome)
+		outputs.AddShuffleServersToOutcome(&outcome)
 		return outcome.UnreachablePartner
 	}
 	if got := readAndMark(); got != nil {
@@ -69,7 +69,7 @@ func TestCreate_UsesStoreIfPartnerFails(t *testing.T) {
 	for name, fault := range map[string]func(partner *Server){
 		"dies":        func(p *Server) { p.port.server.Stop() },
 		"drains":      func(p *Server) { p.Drain(t.Context()) },
-		"job ends":    func(p *Server) { p.DropOutputs(p.StopAcceptingCopies(1)...) },
+		"job ends":    func(p *Server) { p.DropOutputs(p.StopAcceptingPartnerCopies(1)...) },
 		"drops":       func(p *Server) { p.DropOutputs(testObject) },
 		"has no room": func(p *Server) { must.OK(t, p.reserveDiskSpace(must.Get(p.createFile(&outputFile{})).file, 1)) },
 	} {
@@ -84,7 +84,7 @@ func TestCreate_UsesStoreIfPartnerFails(t *testing.T) {
 				fault(partner)
 			})
 			outcome, err := s.produceOutput(producer, partner, 0, io.MultiReader(bytes.NewReader(testContent[:99]), inject, bytes.NewReader(testContent[99:])))
-			if err != nil || outcome.Output.ShuffleServer != nil || producer.HasLocalOutputs() || partner.completeFile(testObject) != nil {
+			if err != nil || outcome.Output.ShuffleServer != nil || producer.HasLocalOutputs() || partner.findCompleteFile(testObject) != nil {
 				t.Errorf("got %v and %v, or a file is left", outcome, err)
 			}
 			s.assertHasContent(s.store)
@@ -133,11 +133,11 @@ func TestPartner_OpensPortOnlyWhileAcceptingCopies(t *testing.T) {
 	}
 	for lease := range 2 {
 		wantClosed()
-		late := io.MultiReader(bytes.NewReader(testContent[:10]), callbackReader(func() { partner.AcceptCopies(1) }))
+		late := io.MultiReader(bytes.NewReader(testContent[:10]), callbackReader(func() { partner.AcceptPartnerCopies(1) }))
 		if outcome := must.Get(s.produceOutput(s.newWorker("producer", 10), partner, lease, late)); outcome.Output.Partner == nil {
 			t.Errorf("the producer has not waited for the port: %v", outcome)
 		}
-		partner.DropOutputs(partner.StopAcceptingCopies(1)...)
+		partner.DropOutputs(partner.StopAcceptingPartnerCopies(1)...)
 	}
 	wantClosed()
 }
@@ -147,7 +147,7 @@ func TestPartner_RefusesUnauthorizedWrites(t *testing.T) {
 	partner := s.newPartner(100)
 	send := func(worker, object string, lease *workpb.LeaseProof) error {
 		to := s.newWorker(worker, 0).getOrDialPeer(1, peerKey{address: partner.AdvertisedAddress()}, 0)
-		sender := startCopySender(remote.WithLease(t.Context(), lease), to, object, bytes.NewReader(testContent))
+		sender := startPartnerCopySender(remote.WithLease(t.Context(), lease), to, object, bytes.NewReader(testContent))
 		sender.notifyFileSize(10)
 		return sender.finish()
 	}
@@ -166,18 +166,18 @@ func TestPartner_RefusesUnauthorizedWrites(t *testing.T) {
 			t.Errorf("%s: the write was accepted", name)
 		}
 	}
-	if got := partner.StopAcceptingCopies(1); !slices.Equal(got, []string{testObject}) {
+	if got := partner.StopAcceptingPartnerCopies(1); !slices.Equal(got, []string{testObject}) {
 		t.Errorf("the partner has %q", got)
 	}
 }
 
-func TestRepair_UploadsOnceAndKeepsServing(t *testing.T) {
+func TestSurvivingCopy_IsUploadedOnceAndStillServed(t *testing.T) {
 	s := newTestCluster(t)
 	_, partner, _ := s.writeBothCopies()
-	partner.RepairOutputs(t.Context(), []string{outputName(7), testObject})
+	partner.UploadSurvivingCopies(t.Context(), []string{outputName(7), testObject})
 	s.assertHasContent(s.store)
 	partner.config.Store = fullStore{s.store}
-	must.OK(t, partner.tryRepairOutputs(t.Context(), []string{testObject}))
+	must.OK(t, partner.tryUploadSurvivingCopies(t.Context(), []string{testObject}))
 	if !partner.HasLocalOutputs() || partner.RefusesNewOutputs() {
 		t.Error("the worker has stopped holding outputs")
 	}
@@ -186,14 +186,14 @@ func TestRepair_UploadsOnceAndKeepsServing(t *testing.T) {
 func TestMigrate_SkipsDamagedCopy(t *testing.T) {
 	s := newTestCluster(t)
 	producer, partner, written := s.writeBothCopies()
-	must.OK(t, os.WriteFile(producer.completeFile(testObject).path, make([]byte, len(testContent)), 0o600))
+	must.OK(t, os.WriteFile(producer.findCompleteFile(testObject).path, make([]byte, len(testContent)), 0o600))
 	outputs := storeWithInputs(producer, written)
 	outputs.RecordDamagedInput(testObject)
 	if got := outputs.UnreachableWorkers(t.Context()); !slices.Equal(got, []string{"producer", "partner"}) {
 		t.Errorf("got the shuffle servers %q", got)
 	}
-	producer.MigrateJob(t.Context(), 1)
-	partner.MigrateJob(t.Context(), 1)
+	producer.MigrateJobOutputsToStore(t.Context(), 1)
+	partner.MigrateJobOutputsToStore(t.Context(), 1)
 	s.assertHasContent(storeWithInputs(producer, written))
 }
 
@@ -204,7 +204,7 @@ func (forbiddenStore) Read(context.Context, string, int64, int64) (io.ReadCloser
 	return nil, fs.ErrPermission
 }
 
-func TestMigrate_KeepsUnacceptedCopyUntilDrain(t *testing.T) {
+func TestMigrate_KeepsCopyThatStoreRefusesUntilDrain(t *testing.T) {
 	_, partner, _ := newTestCluster(t).writeBothCopies()
 	partner.config.Store = forbiddenStore{}
 	if madeRoom := partner.MigrateToFreeDisk(t.Context()); madeRoom || !partner.HasLocalOutputs() {

@@ -46,10 +46,10 @@ var (
 
 // peerConn is a job's connection to another shuffle server.
 type peerConn struct {
-	conn               *grpc.ClientConn // nil if this worker has no way to connect to the other shuffle server
-	isLoopback         bool
-	leaseRequiredFacts uint64      // the required facts of the lease that opened the connection; later stages require more
-	hasFailed          atomic.Bool // the shuffle server is unreachable, so the stage's later calls don't wait for it
+	conn                *grpc.ClientConn // nil if this worker has no way to connect to the other shuffle server
+	isLoopback          bool
+	requiredFactsAtDial uint64      // the required facts of the lease that opened the connection; later stages require more
+	hasFailed           atomic.Bool // the shuffle server is unreachable, so the stage's later calls don't wait for it
 }
 
 // peerKey identifies one of a job's connections.
@@ -58,7 +58,7 @@ type peerKey struct {
 	incarnation uint64
 	// Copies have their own connection. Otherwise they could take all of its streams (see maxStreamsPerConn), while the
 	// attempts that write them wait to read.
-	sendsCopies bool
+	isForPartnerCopies bool
 }
 
 func peerKeyForReads(from *workpb.ShuffleServer) peerKey {
@@ -73,14 +73,14 @@ func (s *Server) getOrDialPeer(jobID uint64, key peerKey, requiredFacts uint64) 
 
 	peers := s.getOrCreateJob(jobID).peers
 	if old := peers[key]; old != nil {
-		isLaterStage := requiredFacts > old.leaseRequiredFacts
+		isLaterStage := requiredFacts > old.requiredFactsAtDial
 		if !isLaterStage || !old.isBroken() {
 			return old
 		}
 		old.close()
 	}
 
-	p := &peerConn{isLoopback: identity.IsLoopbackAddress(key.address), leaseRequiredFacts: requiredFacts}
+	p := &peerConn{isLoopback: identity.IsLoopbackAddress(key.address), requiredFactsAtDial: requiredFacts}
 	peers[key] = p
 	if s.config.ClientCredentials != nil {
 		// The error is ignored: p.conn then stays nil, which marks the peer as failed below.
@@ -104,9 +104,9 @@ func (p *peerConn) close() {
 	}
 }
 
-// probeUnreachable reports whether the shuffle server can't be reached. If a connection attempt is in progress, it
+// awaitDialAndCheckBroken reports whether the shuffle server can't be reached. If a connection attempt is in progress, it
 // waits for the result.
-func (p *peerConn) probeUnreachable(ctx context.Context) bool {
+func (p *peerConn) awaitDialAndCheckBroken(ctx context.Context) bool {
 	if !p.hasFailed.Load() {
 		p.conn.WaitForStateChange(ctx, connectivity.Connecting)
 	}
@@ -182,7 +182,7 @@ func (p *peerConn) openRange(ctx context.Context, object string, offset, length 
 	d.stream, err = workpb.NewStoreServiceClient(p.conn).ReadObject(d.ctx, request)
 	if err != nil {
 		defer d.Close()
-		return nil, d.recordError(err)
+		return nil, d.recordPeerFailure(err)
 	}
 	return linkwait.Reader(ctx, linkwait.Worker, d), nil
 }
@@ -200,7 +200,7 @@ func (d *objectDownload) Read(into []byte) (int, error) {
 	for len(d.unreadData) == 0 {
 		chunk, err := d.stream.Recv()
 		if err != nil {
-			return 0, d.recordError(err)
+			return 0, d.recordPeerFailure(err)
 		}
 		d.unreadData = chunk.GetData()
 	}
@@ -209,9 +209,9 @@ func (d *objectDownload) Read(into []byte) (int, error) {
 	return n, nil
 }
 
-// recordError marks the shuffle server as failed if err shows that it is unreachable, so that later reads don't wait
+// recordPeerFailure marks the shuffle server as failed if err shows that it is unreachable, so that later reads don't wait
 // for it again. It returns err.
-func (d *objectDownload) recordError(err error) error {
+func (d *objectDownload) recordPeerFailure(err error) error {
 	if status.Code(err) == codes.Unavailable && d.ctx.Err() == nil {
 		d.peer.hasFailed.Store(true)
 	}

@@ -5,9 +5,9 @@ import (
 	"time"
 )
 
-// peerWaitTracker measures how long an attempt's reads wait for each other worker. Reads that wait at the same time
+// peerReadWaitTracker measures how long an attempt's reads wait for each other worker. Reads that wait at the same time
 // share that time equally. So if the reader's own link is the limit, no shuffle server stands out.
-type peerWaitTracker struct {
+type peerReadWaitTracker struct {
 	mu                   sync.Mutex
 	waitingReadsByWorker map[string]int // the reads that are waiting, by worker
 	waitTimeByWorker     map[string]time.Duration
@@ -15,7 +15,7 @@ type peerWaitTracker struct {
 }
 
 // beginWait records that a read waits for a worker, until end is called. It ignores an empty name.
-func (w *peerWaitTracker) beginWait(worker string) (end func()) {
+func (w *peerReadWaitTracker) beginWait(worker string) (end func()) {
 	if worker == "" {
 		return func() {}
 	}
@@ -23,7 +23,7 @@ func (w *peerWaitTracker) beginWait(worker string) (end func()) {
 	return func() { w.adjustWaitingReads(worker, -1) }
 }
 
-func (w *peerWaitTracker) adjustWaitingReads(worker string, delta int) {
+func (w *peerReadWaitTracker) adjustWaitingReads(worker string, delta int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.waitingReadsByWorker == nil {
@@ -47,11 +47,11 @@ func (w *peerWaitTracker) adjustWaitingReads(worker string, delta int) {
 // SlowestPeer returns the worker for which the attempt's reads have waited longest, and its share of their waits for
 // all workers. The name is empty if no read has waited.
 func (a *AttemptStore) SlowestPeer() (worker string, share float64) {
-	a.peerWaits.mu.Lock()
-	defer a.peerWaits.mu.Unlock()
+	a.peerReadWaits.mu.Lock()
+	defer a.peerReadWaits.mu.Unlock()
 
 	var longest, total time.Duration
-	for name, waited := range a.peerWaits.waitTimeByWorker {
+	for name, waited := range a.peerReadWaits.waitTimeByWorker {
 		total += waited
 		if waited > longest {
 			worker = name

@@ -62,13 +62,13 @@ func (s *Server) ensurePortOpen() {
 	s.port, err = s.openPort()
 	if err != nil {
 		s.config.Logger.Warn(portUnavailableWarning, "error", err)
-		s.cooldownEndsAt = time.Now().Add(localOutputCooldown)
+		s.refuseNewOutputsUntil = time.Now().Add(localOutputCooldown)
 	}
 }
 
 // closePortIfIdle closes the port if no other worker needs it. The caller holds the mutex.
 func (s *Server) closePortIfIdle() {
-	isIdle := len(s.filesByObject) == 0 && len(s.jobsAcceptingCopies) == 0
+	isIdle := len(s.filesByObject) == 0 && len(s.jobsServedAsPartner) == 0
 	if isIdle && s.port != nil {
 		s.port.close()
 		s.port = nil
@@ -99,7 +99,7 @@ func (s *Server) openPort() (*peerPort, error) {
 	s.config.Logger.Info("the port for other workers is open", "address", s.AdvertisedAddress())
 
 	readService := remote.ReadServer(s.openLocalRange, s.authorizeRead)
-	workpb.RegisterStoreServiceServer(server, copyService{StoreServiceServer: readService, server: s})
+	workpb.RegisterStoreServiceServer(server, partnerCopyService{StoreServiceServer: readService, server: s})
 	go server.Serve(limited) //nolint:errcheck // readers report a port that has failed
 	return &peerPort{listener: listener, server: server}, nil
 }

@@ -18,9 +18,9 @@ import (
 // sending it to the store and back. It then passes through these steps:
 //
 //  1. The producer, which is the worker that runs the attempt, writes the output to its own disk (AttemptStore.Create)
-//     while sending a copy to its partner (copySender). Unless both copies succeed, the output goes to the store.
+//     while sending a copy to its partner (partnerCopySender). Unless both copies succeed, the output goes to the store.
 //  2. A reader fetches the output from the producer, the partner or the store, whichever works (failoverReader).
-//  3. If one copy is lost, the other is uploaded to the store as a repair (RepairOutputs). A worker that is
+//  3. If one copy is lost, the other is uploaded to the store as a repair (UploadSurvivingCopies). A worker that is
 //     unreachable, out of disk space or draining migrates its outputs to the store (see migration.go).
 //  4. DropOutputs or EndJob deletes the files when they are no longer needed.
 //
@@ -62,23 +62,23 @@ type Config struct {
 type Server struct {
 	config          Config
 	portReservation reservedPort
-	repairMu        sync.Mutex // serializes the calls of RepairOutputs, to limit the concurrent uploads
+	repairMu        sync.Mutex // serializes the calls of UploadSurvivingCopies, to limit the concurrent uploads
 
-	mu                  sync.Mutex
-	filesByObject       map[string]*outputFile // by the object's name, including unfinished files
-	totalFileBytes      int64                  // the total size of the files
-	port                *peerPort              // nil while there is no file, and no job whose copies are accepted
-	jobsAcceptingCopies map[uint64]bool        // the jobs whose copies are accepted
-	jobsByID            map[uint64]*jobState
-	draining            bool
-	cooldownEndsAt      time.Time // no new outputs are kept before this time; see localOutputCooldown
+	mu                    sync.Mutex
+	filesByObject         map[string]*outputFile // by the object's name, including unfinished files
+	totalFileBytes        int64                  // the total size of the files
+	port                  *peerPort              // nil while there is no file, and no job whose copies are accepted
+	jobsServedAsPartner   map[uint64]bool        // the jobs whose copies are accepted
+	jobsByID              map[uint64]*jobState
+	draining              bool
+	refuseNewOutputsUntil time.Time // no new outputs are kept before this time; see localOutputCooldown
 }
 
 // jobState is the shuffle server's state for one job.
 type jobState struct {
-	isMigrated         bool // MigrateJob was called, so the job's outputs go to the store
-	peers              map[peerKey]*peerConn
-	readerAuthorizedAt map[string]time.Time // when the coordinator allowed each reader's lease
+	outputsMovedToStore bool // MigrateJobOutputsToStore was called, so the job's outputs go to the store
+	peers               map[peerKey]*peerConn
+	readerAuthorizedAt  map[string]time.Time // when the coordinator allowed each reader's lease
 }
 
 // New returns a shuffle server without outputs. It opens its port only when it takes part in a shuffle.
@@ -87,7 +87,7 @@ func New(config Config) *Server {
 		config:              config,
 		filesByObject:       map[string]*outputFile{},
 		jobsByID:            map[uint64]*jobState{},
-		jobsAcceptingCopies: map[uint64]bool{},
+		jobsServedAsPartner: map[uint64]bool{},
 	}
 
 	var err error
@@ -105,7 +105,7 @@ func (s *Server) AdvertisedAddress() string { return s.portReservation.advertise
 func (s *Server) RefusesNewOutputs() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.draining || time.Now().Before(s.cooldownEndsAt)
+	return s.draining || time.Now().Before(s.refuseNewOutputsUntil)
 }
 
 // getOrCreateJob returns a job's state. The caller holds the mutex.
@@ -124,7 +124,7 @@ func (s *Server) HasLocalOutputs() bool {
 }
 
 // EndJob deletes the outputs that this worker has produced for a job, and closes the job's connections. No attempt of
-// the job may be running. For the copies, see StopAcceptingCopies.
+// the job may be running. For the copies, see StopAcceptingPartnerCopies.
 func (s *Server) EndJob(jobID uint64) {
 	s.mu.Lock()
 	j := s.jobsByID[jobID]
@@ -151,7 +151,7 @@ func (s *Server) Close() {
 	s.mu.Lock()
 	jobs := slices.Collect(maps.Keys(s.jobsByID))
 	objects := slices.Collect(maps.Keys(s.filesByObject))
-	clear(s.jobsAcceptingCopies)
+	clear(s.jobsServedAsPartner)
 	s.mu.Unlock()
 
 	s.DropOutputs(objects...)

@@ -76,7 +76,7 @@ func (s testCluster) newWorker(name string, maxBytes int) *Server {
 // newPartner returns a worker that accepts the copies of job 1.
 func (s testCluster) newPartner(maxBytes int) *Server {
 	partner := s.newWorker("partner", maxBytes)
-	partner.AcceptCopies(1)
+	partner.AcceptPartnerCopies(1)
 	return partner
 }
 
@@ -85,7 +85,7 @@ func (s testCluster) produceOutput(producer, partner *Server, lease int, content
 	outputs := producer.NewAttemptStore(&workpb.Lease{Range: leaseProof(lease).Range, Partner: &workpb.ShuffleServer{Worker: "partner", Address: partner.AdvertisedAddress()}})
 	err := outputs.Create(remote.WithLease(s.Context(), leaseProof(lease)), outputName(lease), content)
 	outcome := &workpb.Outcome{Output: &workpb.Output{Object: outputName(lease)}}
-	outputs.AnnotateOutcome(outcome)
+	outputs.AddShuffleServersToOutcome(outcome)
 	if held := outcome.Output.ShuffleServer; held != nil {
 		held.Worker = producer.config.WorkerName // as the coordinator does
 	}
@@ -138,7 +138,7 @@ func TestCreate_UsesStoreIfDiskLimitIsExceeded(t *testing.T) {
 	s.assertHasContent(s.store)
 }
 
-func TestCreate_LeavesNoCopyIfContentFails(t *testing.T) {
+func TestCreate_LeavesNoFileIfReadingContentFails(t *testing.T) {
 	s := newTestCluster(t)
 	writer := s.newWorker("writer", len(testContent))
 	broken := io.MultiReader(bytes.NewReader(testContent), iotest.ErrReader(io.ErrClosedPipe))
@@ -184,7 +184,7 @@ func TestRead_ReportsAllUnreachableServersTogether(t *testing.T) {
 	if got := outputs.UnreachableWorkers(t.Context()); !slices.Equal(got, []string{"w", "wc"}) {
 		t.Errorf("got the shuffle servers %q", got)
 	}
-	writers[0].MigrateJob(t.Context(), 1)
+	writers[0].MigrateJobOutputsToStore(t.Context(), 1)
 	s.assertHasContent(storeWithInputs(reader, written...))
 	if !writers[0].RefusesNewOutputs() {
 		t.Error("a worker that can't be reached holds the output of the next job")
@@ -209,8 +209,8 @@ func TestRead_LaterStageRetriesFailedAddress(t *testing.T) {
 func TestSlowestPeer_SplitsOverlappingWaitTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var o AttemptStore
-		time.AfterFunc(2*time.Second, o.peerWaits.beginWait("fast"))
-		time.AfterFunc(10*time.Second, o.peerWaits.beginWait("slow"))
+		time.AfterFunc(2*time.Second, o.peerReadWaits.beginWait("fast"))
+		time.AfterFunc(10*time.Second, o.peerReadWaits.beginWait("slow"))
 		time.Sleep(time.Minute)
 		if slowest, share := o.SlowestPeer(); slowest != "slow" || share != 0.9 {
 			t.Errorf("got %q with the share %v", slowest, share)
@@ -270,7 +270,7 @@ func (s *unreachableStore) Create(ctx context.Context, _ string, _ io.Reader) er
 	return remote.ErrTransferAbandoned
 }
 
-func TestMigrate_StopsAfterTransferIsAbandoned(t *testing.T) {
+func TestMigrate_StopsUploadingIfStoreIsUnreachable(t *testing.T) {
 	s, broken := newTestCluster(t), &unreachableStore{Store: store.NewMemory()}
 	s.store = broken
 	writer := s.newWorker("writer", len(testContent))
@@ -278,7 +278,7 @@ func TestMigrate_StopsAfterTransferIsAbandoned(t *testing.T) {
 	for i := range 5 * maxConcurrentUploads {
 		must.Get(s.produceOutput(writer, partner, i, bytes.NewReader(testContent[:10])))
 	}
-	writer.MigrateJob(t.Context(), 1)
+	writer.MigrateJobOutputsToStore(t.Context(), 1)
 	if n := broken.abandonedUploads.Load(); n == 0 || n > maxConcurrentUploads {
 		t.Errorf("the job waited for %d uploads to be given up, want 1 to %d", n, maxConcurrentUploads)
 	}

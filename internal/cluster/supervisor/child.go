@@ -95,14 +95,14 @@ func (c *Child) receiveOrders(orders *json.Decoder) {
 	killSelf()
 }
 
-// ReportStarted tells the supervisor that the child has started successfully. If this child is replaced, the next child
-// gets the settings from the last call of ReportStarted.
-func (c *Child) ReportStarted(settings any) error {
+// ReportStartupComplete tells the supervisor that the child has started successfully. If this child is replaced, the next child
+// gets the settings from the last call of ReportStartupComplete.
+func (c *Child) ReportStartupComplete(settings any) error {
 	encoded, err := json.Marshal(settings)
 	if err != nil {
 		return err
 	}
-	c.sendReport(childReport{StartedSettings: encoded})
+	c.sendReport(childReport{SettingsForSuccessor: encoded})
 	return nil
 }
 

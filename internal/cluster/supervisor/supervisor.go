@@ -5,7 +5,7 @@
 // The supervisor calls [Run], and the child calls [AttachChild]. They exchange JSON messages through pipes:
 //
 //  1. The supervisor sends a startup message, with the settings and the previous child's crash.
-//  2. The child calls [Child.ReportStarted]. Only from then on does it count as started.
+//  2. The child calls [Child.ReportStartupComplete]. Only from then on does it count as started.
 //  3. The supervisor may order the child to drain or to stop.
 //  4. The child calls [Child.AnnounceExit] and exits. Any other end is a crash.
 package supervisor
@@ -27,9 +27,9 @@ type Config struct {
 	ChildSettings any
 	// InheritedFiles are passed to every child. They stay open when a child is replaced.
 	InheritedFiles []*os.File
-	// MaxMemoryBytes is the memory limit above which the child is killed. MemoryLimitLabel describes that limit to users.
-	MaxMemoryBytes   int64
-	MemoryLimitLabel string
+	// MaxMemoryBytes is the memory limit above which the child is killed. MemoryLimitDescription describes that limit to users.
+	MaxMemoryBytes         int64
+	MemoryLimitDescription string
 	// DrainRequested is closed to ask the child to exit gracefully. StopRequested is closed to ask it to exit at once.
 	// No new child starts after either.
 	DrainRequested, StopRequested <-chan struct{}
@@ -74,9 +74,9 @@ const (
 
 // childReport is a message from a child to its supervisor. Exactly one field is set.
 type childReport struct {
-	StartedSettings json.RawMessage `json:"Started,omitempty"` // the settings for any child that replaces this one
-	ExitAnnounced   bool            `json:"Exits,omitempty"`
-	RestartRequest  *Crash          `json:"Restart,omitempty"`
+	SettingsForSuccessor json.RawMessage `json:"Started,omitempty"` // the settings for any child that replaces this one
+	ExitAnnounced        bool            `json:"Exits,omitempty"`
+	RestartRequest       *Crash          `json:"Restart,omitempty"`
 }
 
 // Two children start at least minRestartInterval apart. The interval doubles, up to maxRestartInterval, with each
@@ -84,7 +84,7 @@ type childReport struct {
 const minRestartInterval, maxRestartInterval = 250 * time.Millisecond, 30 * time.Second
 
 // Run starts a child, and replaces it after each crash. When a child exits cleanly, Run returns that child's exit
-// status. It returns a *Crash if the first child crashes before calling ReportStarted, or if a started child crashes
+// status. It returns a *Crash if the first child crashes before calling ReportStartupComplete, or if a started child crashes
 // after DrainRequested. If a later child fails to start, Run tries again, because the settings have worked before.
 func Run(c Config) (status int, err error) {
 	// Stay on one thread, because Linux kills the child when the thread that started it ends.
@@ -105,7 +105,7 @@ func Run(c Config) (status int, err error) {
 		exit := c.runChild(startup)
 		killOrphans()
 
-		hadStarted := exit.reportedSettings != nil
+		hadStarted := exit.settingsForSuccessor != nil
 		isFirstChild := startup.PreviousCrash == nil
 		isDraining := isClosed(c.DrainRequested)
 		switch {
@@ -117,7 +117,7 @@ func Run(c Config) (status int, err error) {
 		case isDraining, isFirstChild && !hadStarted:
 			return 0, exit.crash
 		case hadStarted:
-			startup.Settings = exit.reportedSettings
+			startup.Settings = exit.settingsForSuccessor
 			startup.PreviousCrash = exit.crash
 			interval = minRestartInterval
 			lastRunningAt = time.Now()
@@ -150,9 +150,9 @@ func isClosed(c <-chan struct{}) bool {
 
 // childExit describes how a child has ended.
 type childExit struct {
-	reportedSettings json.RawMessage // from Child.ReportStarted; nil if the child never called it
-	crash            *Crash          // nil if the child exited on purpose, and must not be replaced
-	exitStatus       int
+	settingsForSuccessor json.RawMessage // from Child.ReportStartupComplete; nil if the child never called it
+	crash                *Crash          // nil if the child exited on purpose, and must not be replaced
+	exitStatus           int
 }
 
 const (
@@ -203,18 +203,18 @@ func (c *Config) runChild(startup startupMessage) childExit {
 			headroomBytes := c.MaxMemoryBytes - processMemoryBytes(p.Pid)
 			memoryPoll.Reset(memoryPollInterval(headroomBytes, runtime.NumCPU()))
 			if killReason == nil && headroomBytes < 0 {
-				killReason = &Crash{Reason: "was killed because it used more memory than " + c.MemoryLimitLabel}
+				killReason = &Crash{Reason: "was killed because it used more memory than " + c.MemoryLimitDescription}
 				_ = p.Kill() // ignore the error, because the child may have just ended
 			}
 		case status := <-p.exitStatus:
 			report, crashMessage := p.awaitFinalReport()
 			exitedOnPurpose := report.ExitAnnounced && status.Exited()
-			isFailedReplacement := startup.PreviousCrash != nil && report.StartedSettings == nil
+			isFailedReplacement := startup.PreviousCrash != nil && report.SettingsForSuccessor == nil
 			if exitedOnPurpose && !isFailedReplacement {
 				return childExit{exitStatus: status.ExitStatus()}
 			}
 			crash := cmp.Or(report.RestartRequest, killReason, &Crash{Reason: formatCrashReason(status, crashMessage)})
-			return childExit{reportedSettings: report.StartedSettings, crash: crash}
+			return childExit{settingsForSuccessor: report.SettingsForSuccessor, crash: crash}
 		}
 	}
 }

@@ -55,7 +55,7 @@ func runTestChild() {
 		<-c.DrainRequested
 		killSelf()
 	}
-	_ = c.ReportStarted(actions)
+	_ = c.ReportStartupComplete(actions)
 	fmt.Fprintln(c.InheritedFiles[0], previousCrash)
 	switch action {
 	case "panic":
@@ -111,7 +111,7 @@ func startSupervisor(t *testing.T, memoryBytes int64, actions ...string) *testSu
 		defer close(ended)
 		defer w.Close()
 		s.status, s.err = Run(Config{
-			ChildSettings: actions, InheritedFiles: []*os.File{w}, MaxMemoryBytes: memoryBytes, MemoryLimitLabel: "its limit",
+			ChildSettings: actions, InheritedFiles: []*os.File{w}, MaxMemoryBytes: memoryBytes, MemoryLimitDescription: "its limit",
 			DrainRequested: s.drain, StopRequested: s.stop, Logger: slog.New(slog.DiscardHandler),
 		})
 	}()
@@ -161,7 +161,7 @@ func TestRestart_GivesUpAfterTimeout(t *testing.T) {
 	}
 }
 
-func TestRestart_KeepsNoteAcrossFailedStarts(t *testing.T) {
+func TestRestart_KeepsSuccessorNoteAcrossFailedStarts(t *testing.T) {
 	for _, action := range []string{"crash at start", "fail at start"} {
 		if got := startSupervisor(t, 1<<40, "restart", action, "end").readRemainingOutput(); got != "first\ngave up, with a note\n" {
 			t.Errorf("%s: %s", action, got)

@@ -23,18 +23,18 @@ const (
 // order from its own goroutine. When the queue is full, it drops new lines, counts them, and logs that count when
 // the writer works again.
 type LogQueue struct {
-	output       io.Writer
-	handler      queueHandler
-	directLogger *slog.Logger  // bypasses the queue; used only by writeLoop
-	lineWritten  chan struct{} // signaled after each written line, and closed after the last line
+	output         io.Writer
+	handler        queueHandler
+	unqueuedLogger *slog.Logger  // bypasses the queue; used only by writeLoop
+	lineWritten    chan struct{} // signaled after each written line, and closed after the last line
 
-	mu            sync.Mutex
-	stateChanged  sync.Cond
-	queuedLines   [][]byte
-	queuedBytes   int
-	closed        bool
-	droppedLines  lineCount // since the start
-	reportedDrops lineCount // how many of the dropped lines have been reported in the log
+	mu                   sync.Mutex
+	stateChanged         sync.Cond
+	queuedLines          [][]byte
+	queuedBytes          int
+	closed               bool
+	droppedLines         lineCount // since the start
+	reportedDroppedLines lineCount // how many of the dropped lines have been reported in the log
 }
 
 // lineCount is a number of log lines, and how many of them are audit lines.
@@ -43,7 +43,7 @@ type lineCount struct{ total, audit int64 }
 // NewLogQueue starts a queue for a writer. The function newHandler must return a handler that writes each line in one
 // call, as slog's handlers do. The caller must Close the queue.
 func NewLogQueue(output io.Writer, newHandler func(io.Writer) slog.Handler) *LogQueue {
-	q := &LogQueue{output: output, directLogger: slog.New(newHandler(output)), lineWritten: make(chan struct{}, 1)}
+	q := &LogQueue{output: output, unqueuedLogger: slog.New(newHandler(output)), lineWritten: make(chan struct{}, 1)}
 	q.stateChanged.L = &q.mu
 	q.handler = queueHandler{
 		Handler:      newHandler(queueWriter{queue: q}),
@@ -91,7 +91,7 @@ func (q *LogQueue) writeLoop() {
 	for {
 		line, dropped := q.dequeueLine()
 		if dropped.total > 0 {
-			q.directLogger.Error("log lines were dropped, because the log's reader was too slow",
+			q.unqueuedLogger.Error("log lines were dropped, because the log's reader was too slow",
 				"lines", dropped.total, "audit_lines", dropped.audit)
 		}
 		if line == nil {
@@ -115,9 +115,9 @@ func (q *LogQueue) dequeueLine() (line []byte, dropped lineCount) {
 		q.stateChanged.Wait()
 	}
 
-	dropped.total = q.droppedLines.total - q.reportedDrops.total
-	dropped.audit = q.droppedLines.audit - q.reportedDrops.audit
-	q.reportedDrops = q.droppedLines
+	dropped.total = q.droppedLines.total - q.reportedDroppedLines.total
+	dropped.audit = q.droppedLines.audit - q.reportedDroppedLines.audit
+	q.reportedDroppedLines = q.droppedLines
 
 	if len(q.queuedLines) > 0 {
 		line = q.queuedLines[0]

@@ -2544,12 +2544,12 @@ type JobRestarted struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Job   uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
 	// The failure that asked for the types. It has only its widenings.
-	TypeWideningFailure *millracev1.Failure `protobuf:"bytes,2,opt,name=type_widening_failure,json=typeWideningFailure" json:"type_widening_failure,omitempty"`
+	FailureRequiringWiderTypes *millracev1.Failure `protobuf:"bytes,2,opt,name=failure_requiring_wider_types,json=failureRequiringWiderTypes" json:"failure_requiring_wider_types,omitempty"`
 	// The job's slot time since it was last logged.
 	SlotTime *millracev1.SlotTime `protobuf:"bytes,3,opt,name=slot_time,json=slotTime" json:"slot_time,omitempty"`
 	// The new run continues after this number.
 	LastBatchNumber uint32 `protobuf:"varint,4,opt,name=last_batch_number,json=lastBatchNumber" json:"last_batch_number,omitempty"`
-	// In place of `type_widening_failure`: the worker that produced the lost output.
+	// In place of `failure_requiring_wider_types`: the worker that produced the lost output.
 	LostShuffleServer string `protobuf:"bytes,330,opt,name=lost_shuffle_server,json=lostShuffleServer" json:"lost_shuffle_server,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -2592,9 +2592,9 @@ func (x *JobRestarted) GetJob() uint64 {
 	return 0
 }
 
-func (x *JobRestarted) GetTypeWideningFailure() *millracev1.Failure {
+func (x *JobRestarted) GetFailureRequiringWiderTypes() *millracev1.Failure {
 	if x != nil {
-		return x.TypeWideningFailure
+		return x.FailureRequiringWiderTypes
 	}
 	return nil
 }
@@ -2811,12 +2811,12 @@ func (x *KeysDropped) GetJobs() []uint64 {
 
 // HasReadersSet: a job has got its first open reader, or has lost its last one.
 type HasReadersSet struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	At            int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
-	Job           uint64                 `protobuf:"varint,2,opt,name=job" json:"job,omitempty"`
-	HasReaders    bool                   `protobuf:"varint,3,opt,name=has_readers,json=hasReaders" json:"has_readers,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	At                int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
+	Job               uint64                 `protobuf:"varint,2,opt,name=job" json:"job,omitempty"`
+	HasReadingClients bool                   `protobuf:"varint,3,opt,name=has_reading_clients,json=hasReadingClients" json:"has_reading_clients,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *HasReadersSet) Reset() {
@@ -2863,9 +2863,9 @@ func (x *HasReadersSet) GetJob() uint64 {
 	return 0
 }
 
-func (x *HasReadersSet) GetHasReaders() bool {
+func (x *HasReadersSet) GetHasReadingClients() bool {
 	if x != nil {
-		return x.HasReaders
+		return x.HasReadingClients
 	}
 	return false
 }
@@ -3135,10 +3135,10 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x02 \x01(\fR\x04spec\x12\x18\n" +
 	"\auploads\x18\x03 \x01(\fR\auploads\x12%\n" +
 	"\x0eawaits_uploads\x18\x04 \x01(\bR\rawaitsUploads\x12\x1f\n" +
-	"\aretries\x18\x05 \x01(\rB\x05\xaa\x01\x02\b\x01R\aretries\"\xfb\x01\n" +
+	"\aretries\x18\x05 \x01(\rB\x05\xaa\x01\x02\b\x01R\aretries\"\x8a\x02\n" +
 	"\fJobRestarted\x12\x10\n" +
-	"\x03job\x18\x01 \x01(\x04R\x03job\x12H\n" +
-	"\x15type_widening_failure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\x13typeWideningFailure\x122\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\x12W\n" +
+	"\x1dfailure_requiring_wider_types\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\x1afailureRequiringWiderTypes\x122\n" +
 	"\tslot_time\x18\x03 \x01(\v2\x15.millrace.v1.SlotTimeR\bslotTime\x12*\n" +
 	"\x11last_batch_number\x18\x04 \x01(\rR\x0flastBatchNumber\x12/\n" +
 	"\x13lost_shuffle_server\x18\xca\x02 \x01(\tR\x11lostShuffleServer\"&\n" +
@@ -3150,12 +3150,11 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\"!\n" +
 	"\vKeysDropped\x12\x12\n" +
-	"\x04jobs\x18\x01 \x03(\x04R\x04jobs\"R\n" +
+	"\x04jobs\x18\x01 \x03(\x04R\x04jobs\"a\n" +
 	"\rHasReadersSet\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
-	"\x03job\x18\x02 \x01(\x04R\x03job\x12\x1f\n" +
-	"\vhas_readers\x18\x03 \x01(\bR\n" +
-	"hasReaders\"2\n" +
+	"\x03job\x18\x02 \x01(\x04R\x03job\x12.\n" +
+	"\x13has_reading_clients\x18\x03 \x01(\bR\x11hasReadingClients\"2\n" +
 	"\fClockSkewSet\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x12\n" +
 	"\x04skew\x18\x02 \x01(\x12R\x04skewBBZ9github.com/millrace/millrace/internal/gen/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
@@ -3299,7 +3298,7 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	50, // 69: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
 	25, // 70: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
 	8,  // 71: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
-	42, // 72: millrace.facts.v1.JobRestarted.type_widening_failure:type_name -> millrace.v1.Failure
+	42, // 72: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
 	43, // 73: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
 	74, // [74:74] is the sub-list for method output_type
 	74, // [74:74] is the sub-list for method input_type

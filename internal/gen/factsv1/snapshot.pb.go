@@ -30,22 +30,22 @@ const (
 // of bounds holds two numbers for each range, ascending: its first position, and the one after its
 // last.
 type Snapshot struct {
-	state              protoimpl.MessageState `protogen:"open.v1"`
-	FactCount          uint64                 `protobuf:"varint,1,opt,name=fact_count,json=factCount" json:"fact_count,omitempty"`
-	Terms              []*TermStart           `protobuf:"bytes,2,rep,name=terms" json:"terms,omitempty"`
-	LastJobId          uint64                 `protobuf:"varint,3,opt,name=last_job_id,json=lastJobId" json:"last_job_id,omitempty"`
-	Jobs               []*Job                 `protobuf:"bytes,4,rep,name=jobs" json:"jobs,omitempty"`
-	Keys               []*SubmissionKey       `protobuf:"bytes,5,rep,name=keys" json:"keys,omitempty"`
-	CordonedWorkers    []string               `protobuf:"bytes,6,rep,name=cordoned_workers,json=cordonedWorkers" json:"cordoned_workers,omitempty"`
-	Workers            []string               `protobuf:"bytes,7,rep,name=workers" json:"workers,omitempty"`
-	BannedCredentials  []string               `protobuf:"bytes,8,rep,name=banned_credentials,json=bannedCredentials" json:"banned_credentials,omitempty"`
-	WorkerCertificates []*WorkerCertificate   `protobuf:"bytes,9,rep,name=worker_certificates,json=workerCertificates" json:"worker_certificates,omitempty"`
-	ClockSkew          int64                  `protobuf:"zigzag64,10,opt,name=clock_skew,json=clockSkew" json:"clock_skew,omitempty"`
-	SkewMeasuredAt     int64                  `protobuf:"varint,11,opt,name=skew_measured_at,json=skewMeasuredAt" json:"skew_measured_at,omitempty"`
-	HasStandby         bool                   `protobuf:"varint,12,opt,name=has_standby,json=hasStandby" json:"has_standby,omitempty"`
-	LacksWorkers       bool                   `protobuf:"varint,13,opt,name=lacks_workers,json=lacksWorkers" json:"lacks_workers,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	state               protoimpl.MessageState `protogen:"open.v1"`
+	FactCount           uint64                 `protobuf:"varint,1,opt,name=fact_count,json=factCount" json:"fact_count,omitempty"`
+	LeaderTerms         []*TermStart           `protobuf:"bytes,2,rep,name=leader_terms,json=leaderTerms" json:"leader_terms,omitempty"`
+	LastJobId           uint64                 `protobuf:"varint,3,opt,name=last_job_id,json=lastJobId" json:"last_job_id,omitempty"`
+	Jobs                []*Job                 `protobuf:"bytes,4,rep,name=jobs" json:"jobs,omitempty"`
+	Keys                []*SubmissionKey       `protobuf:"bytes,5,rep,name=keys" json:"keys,omitempty"`
+	CordonedWorkers     []string               `protobuf:"bytes,6,rep,name=cordoned_workers,json=cordonedWorkers" json:"cordoned_workers,omitempty"`
+	Workers             []string               `protobuf:"bytes,7,rep,name=workers" json:"workers,omitempty"`
+	BannedCredentials   []string               `protobuf:"bytes,8,rep,name=banned_credentials,json=bannedCredentials" json:"banned_credentials,omitempty"`
+	WorkerCertificates  []*WorkerCertificate   `protobuf:"bytes,9,rep,name=worker_certificates,json=workerCertificates" json:"worker_certificates,omitempty"`
+	ClockSkew           int64                  `protobuf:"zigzag64,10,opt,name=clock_skew,json=clockSkew" json:"clock_skew,omitempty"`
+	ClockSkewMeasuredAt int64                  `protobuf:"varint,11,opt,name=clock_skew_measured_at,json=clockSkewMeasuredAt" json:"clock_skew_measured_at,omitempty"`
+	HasStandby          bool                   `protobuf:"varint,12,opt,name=has_standby,json=hasStandby" json:"has_standby,omitempty"`
+	LacksWorkers        bool                   `protobuf:"varint,13,opt,name=lacks_workers,json=lacksWorkers" json:"lacks_workers,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *Snapshot) Reset() {
@@ -85,9 +85,9 @@ func (x *Snapshot) GetFactCount() uint64 {
 	return 0
 }
 
-func (x *Snapshot) GetTerms() []*TermStart {
+func (x *Snapshot) GetLeaderTerms() []*TermStart {
 	if x != nil {
-		return x.Terms
+		return x.LeaderTerms
 	}
 	return nil
 }
@@ -148,9 +148,9 @@ func (x *Snapshot) GetClockSkew() int64 {
 	return 0
 }
 
-func (x *Snapshot) GetSkewMeasuredAt() int64 {
+func (x *Snapshot) GetClockSkewMeasuredAt() int64 {
 	if x != nil {
-		return x.SkewMeasuredAt
+		return x.ClockSkewMeasuredAt
 	}
 	return 0
 }
@@ -224,18 +224,18 @@ func (x *TermStart) GetFactsBefore() uint64 {
 
 // SubmissionKey makes a submission idempotent.
 type SubmissionKey struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Name           string                 `protobuf:"bytes,1,opt,name=name" json:"name,omitempty"`
-	User           string                 `protobuf:"bytes,2,opt,name=user" json:"user,omitempty"`
-	Job            uint64                 `protobuf:"varint,3,opt,name=job" json:"job,omitempty"`
-	JobForgottenAt int64                  `protobuf:"varint,5,opt,name=job_forgotten_at,json=jobForgottenAt" json:"job_forgotten_at,omitempty"`
-	IsTemporary    bool                   `protobuf:"varint,6,opt,name=is_temporary,json=isTemporary" json:"is_temporary,omitempty"`
-	Identity       *workv1.JobIdentity    `protobuf:"bytes,7,opt,name=identity" json:"identity,omitempty"`
-	JobSucceeded   bool                   `protobuf:"varint,8,opt,name=job_succeeded,json=jobSucceeded" json:"job_succeeded,omitempty"`
-	RequestHash    uint64                 `protobuf:"fixed64,9,opt,name=request_hash,json=requestHash" json:"request_hash,omitempty"`
-	RequestId      string                 `protobuf:"bytes,10,opt,name=request_id,json=requestId" json:"request_id,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Name              string                 `protobuf:"bytes,1,opt,name=name" json:"name,omitempty"`
+	User              string                 `protobuf:"bytes,2,opt,name=user" json:"user,omitempty"`
+	Job               uint64                 `protobuf:"varint,3,opt,name=job" json:"job,omitempty"`
+	JobForgottenAt    int64                  `protobuf:"varint,5,opt,name=job_forgotten_at,json=jobForgottenAt" json:"job_forgotten_at,omitempty"`
+	IsClientGenerated bool                   `protobuf:"varint,6,opt,name=is_client_generated,json=isClientGenerated" json:"is_client_generated,omitempty"`
+	Identity          *workv1.JobIdentity    `protobuf:"bytes,7,opt,name=identity" json:"identity,omitempty"`
+	JobSucceeded      bool                   `protobuf:"varint,8,opt,name=job_succeeded,json=jobSucceeded" json:"job_succeeded,omitempty"`
+	RequestHash       uint64                 `protobuf:"fixed64,9,opt,name=request_hash,json=requestHash" json:"request_hash,omitempty"`
+	RequestId         string                 `protobuf:"bytes,10,opt,name=request_id,json=requestId" json:"request_id,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *SubmissionKey) Reset() {
@@ -296,9 +296,9 @@ func (x *SubmissionKey) GetJobForgottenAt() int64 {
 	return 0
 }
 
-func (x *SubmissionKey) GetIsTemporary() bool {
+func (x *SubmissionKey) GetIsClientGenerated() bool {
 	if x != nil {
-		return x.IsTemporary
+		return x.IsClientGenerated
 	}
 	return false
 }
@@ -412,33 +412,33 @@ type Job struct {
 	ResultOutputsRead  int64                `protobuf:"varint,20,opt,name=result_outputs_read,json=resultOutputsRead" json:"result_outputs_read,omitempty"`
 	WorkerCrashCount   uint32               `protobuf:"varint,38,opt,name=worker_crash_count,json=workerCrashCount" json:"worker_crash_count,omitempty"`
 	// Bad records.
-	SkippedRecordReports []*millracev1.Failure `protobuf:"bytes,21,rep,name=skipped_record_reports,json=skippedRecordReports" json:"skipped_record_reports,omitempty"`
-	FailedRecordReports  []*millracev1.Failure `protobuf:"bytes,22,rep,name=failed_record_reports,json=failedRecordReports" json:"failed_record_reports,omitempty"`
-	DeadLetters          *Stage                `protobuf:"bytes,23,opt,name=dead_letters,json=deadLetters" json:"dead_letters,omitempty"`
-	FailedRecordBounds   []int64               `protobuf:"varint,24,rep,packed,name=failed_record_bounds,json=failedRecordBounds" json:"failed_record_bounds,omitempty"`
-	RetriedBounds        []int64               `protobuf:"varint,25,rep,packed,name=retried_bounds,json=retriedBounds" json:"retried_bounds,omitempty"`
+	UnreadableRecordReports []*millracev1.Failure `protobuf:"bytes,21,rep,name=unreadable_record_reports,json=unreadableRecordReports" json:"unreadable_record_reports,omitempty"`
+	FailedRecordReports     []*millracev1.Failure `protobuf:"bytes,22,rep,name=failed_record_reports,json=failedRecordReports" json:"failed_record_reports,omitempty"`
+	DeadLetters             *Stage                `protobuf:"bytes,23,opt,name=dead_letters,json=deadLetters" json:"dead_letters,omitempty"`
+	FailedRecordBounds      []int64               `protobuf:"varint,24,rep,packed,name=failed_record_bounds,json=failedRecordBounds" json:"failed_record_bounds,omitempty"`
+	RetriedBounds           []int64               `protobuf:"varint,25,rep,packed,name=retried_bounds,json=retriedBounds" json:"retried_bounds,omitempty"`
 	// Retries and restarts of the whole job.
-	ReopenedAt            int64                  `protobuf:"varint,26,opt,name=reopened_at,json=reopenedAt" json:"reopened_at,omitempty"`
-	DeadLetterRetryCount  int64                  `protobuf:"varint,27,opt,name=dead_letter_retry_count,json=deadLetterRetryCount" json:"dead_letter_retry_count,omitempty"`
-	RetryFromScratchCount int64                  `protobuf:"varint,28,opt,name=retry_from_scratch_count,json=retryFromScratchCount" json:"retry_from_scratch_count,omitempty"`
-	TypeWideningFailure   *millracev1.Failure    `protobuf:"bytes,29,opt,name=type_widening_failure,json=typeWideningFailure" json:"type_widening_failure,omitempty"`
-	LostShuffleServer     string                 `protobuf:"bytes,330,opt,name=lost_shuffle_server,json=lostShuffleServer" json:"lost_shuffle_server,omitempty"`
-	ShuffleLossRestarts   uint32                 `protobuf:"varint,331,opt,name=shuffle_loss_restarts,json=shuffleLossRestarts" json:"shuffle_loss_restarts,omitempty"`
-	PinnedTableSnapshots  []*workv1.LakeSnapshot `protobuf:"bytes,510,rep,name=pinned_table_snapshots,json=pinnedTableSnapshots" json:"pinned_table_snapshots,omitempty"`
-	IsResumable           bool                   `protobuf:"varint,30,opt,name=is_resumable,json=isResumable" json:"is_resumable,omitempty"`
-	LastBatchNumber       uint32                 `protobuf:"varint,31,opt,name=last_batch_number,json=lastBatchNumber" json:"last_batch_number,omitempty"`
-	RetriesBeforeReopen   int64                  `protobuf:"varint,32,opt,name=retries_before_reopen,json=retriesBeforeReopen" json:"retries_before_reopen,omitempty"`
-	TimeAwaitingRetry     int64                  `protobuf:"varint,33,opt,name=time_awaiting_retry,json=timeAwaitingRetry" json:"time_awaiting_retry,omitempty"`
-	RequiredFacts         uint64                 `protobuf:"varint,34,opt,name=required_facts,json=requiredFacts" json:"required_facts,omitempty"`
-	ProgressBeforeRetry   *SavedProgress         `protobuf:"bytes,35,opt,name=progress_before_retry,json=progressBeforeRetry" json:"progress_before_retry,omitempty"`
-	Commits               []*workv1.Commit       `protobuf:"bytes,45,rep,name=commits" json:"commits,omitempty"`
-	SuspendedRetry        *SavedProgress         `protobuf:"bytes,46,opt,name=suspended_retry,json=suspendedRetry" json:"suspended_retry,omitempty"`
-	SupersededBy          uint64                 `protobuf:"varint,47,opt,name=superseded_by,json=supersededBy" json:"superseded_by,omitempty"`
+	LastRetriedAt              int64                  `protobuf:"varint,26,opt,name=last_retried_at,json=lastRetriedAt" json:"last_retried_at,omitempty"`
+	DeadLetterRetryCount       int64                  `protobuf:"varint,27,opt,name=dead_letter_retry_count,json=deadLetterRetryCount" json:"dead_letter_retry_count,omitempty"`
+	RetryFromScratchCount      int64                  `protobuf:"varint,28,opt,name=retry_from_scratch_count,json=retryFromScratchCount" json:"retry_from_scratch_count,omitempty"`
+	FailureRequiringWiderTypes *millracev1.Failure    `protobuf:"bytes,29,opt,name=failure_requiring_wider_types,json=failureRequiringWiderTypes" json:"failure_requiring_wider_types,omitempty"`
+	LostShuffleServer          string                 `protobuf:"bytes,330,opt,name=lost_shuffle_server,json=lostShuffleServer" json:"lost_shuffle_server,omitempty"`
+	ShuffleLossRestarts        uint32                 `protobuf:"varint,331,opt,name=shuffle_loss_restarts,json=shuffleLossRestarts" json:"shuffle_loss_restarts,omitempty"`
+	PinnedTableSnapshots       []*workv1.LakeSnapshot `protobuf:"bytes,510,rep,name=pinned_table_snapshots,json=pinnedTableSnapshots" json:"pinned_table_snapshots,omitempty"`
+	IsResumable                bool                   `protobuf:"varint,30,opt,name=is_resumable,json=isResumable" json:"is_resumable,omitempty"`
+	LastBatchNumber            uint32                 `protobuf:"varint,31,opt,name=last_batch_number,json=lastBatchNumber" json:"last_batch_number,omitempty"`
+	RetriedAttemptsAtJobRetry  int64                  `protobuf:"varint,32,opt,name=retried_attempts_at_job_retry,json=retriedAttemptsAtJobRetry" json:"retried_attempts_at_job_retry,omitempty"`
+	TimeAwaitingRetry          int64                  `protobuf:"varint,33,opt,name=time_awaiting_retry,json=timeAwaitingRetry" json:"time_awaiting_retry,omitempty"`
+	FactCountAtLastReset       uint64                 `protobuf:"varint,34,opt,name=fact_count_at_last_reset,json=factCountAtLastReset" json:"fact_count_at_last_reset,omitempty"`
+	ProgressBeforeRetry        *SavedProgress         `protobuf:"bytes,35,opt,name=progress_before_retry,json=progressBeforeRetry" json:"progress_before_retry,omitempty"`
+	Commits                    []*workv1.Commit       `protobuf:"bytes,45,rep,name=commits" json:"commits,omitempty"`
+	FailedRetryProgress        *SavedProgress         `protobuf:"bytes,46,opt,name=failed_retry_progress,json=failedRetryProgress" json:"failed_retry_progress,omitempty"`
+	SupersededBy               uint64                 `protobuf:"varint,47,opt,name=superseded_by,json=supersededBy" json:"superseded_by,omitempty"`
 	// Readers.
-	HasReaders       bool  `protobuf:"varint,36,opt,name=has_readers,json=hasReaders" json:"has_readers,omitempty"`
-	ReadersChangedAt int64 `protobuf:"varint,37,opt,name=readers_changed_at,json=readersChangedAt" json:"readers_changed_at,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	HasReadingClients       bool  `protobuf:"varint,36,opt,name=has_reading_clients,json=hasReadingClients" json:"has_reading_clients,omitempty"`
+	ReadingClientsChangedAt int64 `protobuf:"varint,37,opt,name=reading_clients_changed_at,json=readingClientsChangedAt" json:"reading_clients_changed_at,omitempty"`
+	unknownFields           protoimpl.UnknownFields
+	sizeCache               protoimpl.SizeCache
 }
 
 func (x *Job) Reset() {
@@ -625,9 +625,9 @@ func (x *Job) GetWorkerCrashCount() uint32 {
 	return 0
 }
 
-func (x *Job) GetSkippedRecordReports() []*millracev1.Failure {
+func (x *Job) GetUnreadableRecordReports() []*millracev1.Failure {
 	if x != nil {
-		return x.SkippedRecordReports
+		return x.UnreadableRecordReports
 	}
 	return nil
 }
@@ -660,9 +660,9 @@ func (x *Job) GetRetriedBounds() []int64 {
 	return nil
 }
 
-func (x *Job) GetReopenedAt() int64 {
+func (x *Job) GetLastRetriedAt() int64 {
 	if x != nil {
-		return x.ReopenedAt
+		return x.LastRetriedAt
 	}
 	return 0
 }
@@ -681,9 +681,9 @@ func (x *Job) GetRetryFromScratchCount() int64 {
 	return 0
 }
 
-func (x *Job) GetTypeWideningFailure() *millracev1.Failure {
+func (x *Job) GetFailureRequiringWiderTypes() *millracev1.Failure {
 	if x != nil {
-		return x.TypeWideningFailure
+		return x.FailureRequiringWiderTypes
 	}
 	return nil
 }
@@ -723,9 +723,9 @@ func (x *Job) GetLastBatchNumber() uint32 {
 	return 0
 }
 
-func (x *Job) GetRetriesBeforeReopen() int64 {
+func (x *Job) GetRetriedAttemptsAtJobRetry() int64 {
 	if x != nil {
-		return x.RetriesBeforeReopen
+		return x.RetriedAttemptsAtJobRetry
 	}
 	return 0
 }
@@ -737,9 +737,9 @@ func (x *Job) GetTimeAwaitingRetry() int64 {
 	return 0
 }
 
-func (x *Job) GetRequiredFacts() uint64 {
+func (x *Job) GetFactCountAtLastReset() uint64 {
 	if x != nil {
-		return x.RequiredFacts
+		return x.FactCountAtLastReset
 	}
 	return 0
 }
@@ -758,9 +758,9 @@ func (x *Job) GetCommits() []*workv1.Commit {
 	return nil
 }
 
-func (x *Job) GetSuspendedRetry() *SavedProgress {
+func (x *Job) GetFailedRetryProgress() *SavedProgress {
 	if x != nil {
-		return x.SuspendedRetry
+		return x.FailedRetryProgress
 	}
 	return nil
 }
@@ -772,27 +772,27 @@ func (x *Job) GetSupersededBy() uint64 {
 	return 0
 }
 
-func (x *Job) GetHasReaders() bool {
+func (x *Job) GetHasReadingClients() bool {
 	if x != nil {
-		return x.HasReaders
+		return x.HasReadingClients
 	}
 	return false
 }
 
-func (x *Job) GetReadersChangedAt() int64 {
+func (x *Job) GetReadingClientsChangedAt() int64 {
 	if x != nil {
-		return x.ReadersChangedAt
+		return x.ReadingClientsChangedAt
 	}
 	return 0
 }
 
 // PauseClock measures the time that a job is paused.
 type PauseClock struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	PastTotal     int64                  `protobuf:"varint,1,opt,name=past_total,json=pastTotal" json:"past_total,omitempty"`
-	PausedAt      int64                  `protobuf:"varint,2,opt,name=paused_at,json=pausedAt" json:"paused_at,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	EndedPausesTotal int64                  `protobuf:"varint,1,opt,name=ended_pauses_total,json=endedPausesTotal" json:"ended_pauses_total,omitempty"`
+	PausedAt         int64                  `protobuf:"varint,2,opt,name=paused_at,json=pausedAt" json:"paused_at,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *PauseClock) Reset() {
@@ -825,9 +825,9 @@ func (*PauseClock) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *PauseClock) GetPastTotal() int64 {
+func (x *PauseClock) GetEndedPausesTotal() int64 {
 	if x != nil {
-		return x.PastTotal
+		return x.EndedPausesTotal
 	}
 	return 0
 }
@@ -942,35 +942,35 @@ func (x *SavedProgress) GetPauseClock() *PauseClock {
 
 // Stage is the durable progress of a stage.
 type Stage struct {
-	state                 protoimpl.MessageState `protogen:"open.v1"`
-	Width                 int64                  `protobuf:"varint,1,opt,name=width" json:"width,omitempty"`
-	ProgressWeight        int64                  `protobuf:"varint,2,opt,name=progress_weight,json=progressWeight" json:"progress_weight,omitempty"`
-	OutputsDropped        bool                   `protobuf:"varint,3,opt,name=outputs_dropped,json=outputsDropped" json:"outputs_dropped,omitempty"`
-	HasLocalOutputs       bool                   `protobuf:"varint,330,opt,name=has_local_outputs,json=hasLocalOutputs" json:"has_local_outputs,omitempty"`
-	LeaseHighWater        int64                  `protobuf:"varint,4,opt,name=lease_high_water,json=leaseHighWater" json:"lease_high_water,omitempty"`
-	Done                  *DoneRanges            `protobuf:"bytes,5,opt,name=done" json:"done,omitempty"`
-	KeepsOutputsSeparate  bool                   `protobuf:"varint,6,opt,name=keeps_outputs_separate,json=keepsOutputsSeparate" json:"keeps_outputs_separate,omitempty"`
-	Failed                []*FailedRange         `protobuf:"bytes,7,rep,name=failed" json:"failed,omitempty"`
-	DonePrefixEnd         int64                  `protobuf:"varint,8,opt,name=done_prefix_end,json=donePrefixEnd" json:"done_prefix_end,omitempty"`
-	DonePrefixRecords     int64                  `protobuf:"varint,9,opt,name=done_prefix_records,json=donePrefixRecords" json:"done_prefix_records,omitempty"`
-	OutputBytes           int64                  `protobuf:"varint,10,opt,name=output_bytes,json=outputBytes" json:"output_bytes,omitempty"`
-	MaxBatchPositions     int64                  `protobuf:"varint,11,opt,name=max_batch_positions,json=maxBatchPositions" json:"max_batch_positions,omitempty"`
-	LargestBatchPositions int64                  `protobuf:"varint,12,opt,name=largest_batch_positions,json=largestBatchPositions" json:"largest_batch_positions,omitempty"`
-	DeadLetteredBounds    []int64                `protobuf:"varint,13,rep,packed,name=dead_lettered_bounds,json=deadLetteredBounds" json:"dead_lettered_bounds,omitempty"`
-	DeadLetterCounters    *millracev1.Counters   `protobuf:"bytes,14,opt,name=dead_letter_counters,json=deadLetterCounters" json:"dead_letter_counters,omitempty"`
-	ExemptBadRecords      int64                  `protobuf:"varint,750,opt,name=exempt_bad_records,json=exemptBadRecords" json:"exempt_bad_records,omitempty"`
-	DeadLetterIndexBounds []int64                `protobuf:"varint,15,rep,packed,name=dead_letter_index_bounds,json=deadLetterIndexBounds" json:"dead_letter_index_bounds,omitempty"`
-	Counters              *millracev1.Counters   `protobuf:"bytes,16,opt,name=counters" json:"counters,omitempty"`
-	Batches               int64                  `protobuf:"varint,17,opt,name=batches" json:"batches,omitempty"`
-	Merges                int64                  `protobuf:"varint,18,opt,name=merges" json:"merges,omitempty"`
-	Elapsed               int64                  `protobuf:"varint,19,opt,name=elapsed" json:"elapsed,omitempty"`
-	BatchCountBeforeRetry int64                  `protobuf:"varint,20,opt,name=batch_count_before_retry,json=batchCountBeforeRetry" json:"batch_count_before_retry,omitempty"`
-	PastRounds            *Stage                 `protobuf:"bytes,30,opt,name=past_rounds,json=pastRounds" json:"past_rounds,omitempty"`
-	Started               []*RangeStarted        `protobuf:"bytes,31,rep,name=started" json:"started,omitempty"`
-	InputStillGrowing     bool                   `protobuf:"varint,32,opt,name=input_still_growing,json=inputStillGrowing" json:"input_still_growing,omitempty"`
-	InputQueue            *DoneRanges            `protobuf:"bytes,33,opt,name=input_queue,json=inputQueue" json:"input_queue,omitempty"`
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
+	state                     protoimpl.MessageState `protogen:"open.v1"`
+	Width                     int64                  `protobuf:"varint,1,opt,name=width" json:"width,omitempty"`
+	ProgressWeight            int64                  `protobuf:"varint,2,opt,name=progress_weight,json=progressWeight" json:"progress_weight,omitempty"`
+	OutputsDropped            bool                   `protobuf:"varint,3,opt,name=outputs_dropped,json=outputsDropped" json:"outputs_dropped,omitempty"`
+	HasLocalOutputs           bool                   `protobuf:"varint,330,opt,name=has_local_outputs,json=hasLocalOutputs" json:"has_local_outputs,omitempty"`
+	LeaseHighWater            int64                  `protobuf:"varint,4,opt,name=lease_high_water,json=leaseHighWater" json:"lease_high_water,omitempty"`
+	Done                      *DoneRanges            `protobuf:"bytes,5,opt,name=done" json:"done,omitempty"`
+	KeepsOutputsSeparate      bool                   `protobuf:"varint,6,opt,name=keeps_outputs_separate,json=keepsOutputsSeparate" json:"keeps_outputs_separate,omitempty"`
+	Failed                    []*FailedRange         `protobuf:"bytes,7,rep,name=failed" json:"failed,omitempty"`
+	DonePrefixEnd             int64                  `protobuf:"varint,8,opt,name=done_prefix_end,json=donePrefixEnd" json:"done_prefix_end,omitempty"`
+	DonePrefixRecords         int64                  `protobuf:"varint,9,opt,name=done_prefix_records,json=donePrefixRecords" json:"done_prefix_records,omitempty"`
+	OutputBytes               int64                  `protobuf:"varint,10,opt,name=output_bytes,json=outputBytes" json:"output_bytes,omitempty"`
+	MaxBatchPositions         int64                  `protobuf:"varint,11,opt,name=max_batch_positions,json=maxBatchPositions" json:"max_batch_positions,omitempty"`
+	LargestBatchPositions     int64                  `protobuf:"varint,12,opt,name=largest_batch_positions,json=largestBatchPositions" json:"largest_batch_positions,omitempty"`
+	DeadLetteredBounds        []int64                `protobuf:"varint,13,rep,packed,name=dead_lettered_bounds,json=deadLetteredBounds" json:"dead_lettered_bounds,omitempty"`
+	DeadLetterCounters        *millracev1.Counters   `protobuf:"bytes,14,opt,name=dead_letter_counters,json=deadLetterCounters" json:"dead_letter_counters,omitempty"`
+	BadRecordsExemptFromLimit int64                  `protobuf:"varint,750,opt,name=bad_records_exempt_from_limit,json=badRecordsExemptFromLimit" json:"bad_records_exempt_from_limit,omitempty"`
+	DeadLetterIndexBounds     []int64                `protobuf:"varint,15,rep,packed,name=dead_letter_index_bounds,json=deadLetterIndexBounds" json:"dead_letter_index_bounds,omitempty"`
+	Counters                  *millracev1.Counters   `protobuf:"bytes,16,opt,name=counters" json:"counters,omitempty"`
+	Batches                   int64                  `protobuf:"varint,17,opt,name=batches" json:"batches,omitempty"`
+	Merges                    int64                  `protobuf:"varint,18,opt,name=merges" json:"merges,omitempty"`
+	Elapsed                   int64                  `protobuf:"varint,19,opt,name=elapsed" json:"elapsed,omitempty"`
+	BatchCountBeforeRetry     int64                  `protobuf:"varint,20,opt,name=batch_count_before_retry,json=batchCountBeforeRetry" json:"batch_count_before_retry,omitempty"`
+	PastIterationRoundTotals  *Stage                 `protobuf:"bytes,30,opt,name=past_iteration_round_totals,json=pastIterationRoundTotals" json:"past_iteration_round_totals,omitempty"`
+	StartedAtMostOnceBatches  []*RangeStarted        `protobuf:"bytes,31,rep,name=started_at_most_once_batches,json=startedAtMostOnceBatches" json:"started_at_most_once_batches,omitempty"`
+	InputStillGrowing         bool                   `protobuf:"varint,32,opt,name=input_still_growing,json=inputStillGrowing" json:"input_still_growing,omitempty"`
+	InputQueue                *DoneRanges            `protobuf:"bytes,33,opt,name=input_queue,json=inputQueue" json:"input_queue,omitempty"`
+	unknownFields             protoimpl.UnknownFields
+	sizeCache                 protoimpl.SizeCache
 }
 
 func (x *Stage) Reset() {
@@ -1108,9 +1108,9 @@ func (x *Stage) GetDeadLetterCounters() *millracev1.Counters {
 	return nil
 }
 
-func (x *Stage) GetExemptBadRecords() int64 {
+func (x *Stage) GetBadRecordsExemptFromLimit() int64 {
 	if x != nil {
-		return x.ExemptBadRecords
+		return x.BadRecordsExemptFromLimit
 	}
 	return 0
 }
@@ -1157,16 +1157,16 @@ func (x *Stage) GetBatchCountBeforeRetry() int64 {
 	return 0
 }
 
-func (x *Stage) GetPastRounds() *Stage {
+func (x *Stage) GetPastIterationRoundTotals() *Stage {
 	if x != nil {
-		return x.PastRounds
+		return x.PastIterationRoundTotals
 	}
 	return nil
 }
 
-func (x *Stage) GetStarted() []*RangeStarted {
+func (x *Stage) GetStartedAtMostOnceBatches() []*RangeStarted {
 	if x != nil {
-		return x.Started
+		return x.StartedAtMostOnceBatches
 	}
 	return nil
 }
@@ -1251,19 +1251,19 @@ func (x *DoneRanges) GetOutputs() []*workv1.Output {
 
 // FailedRange is an unfinished range with the history of its failures.
 type FailedRange struct {
-	state             protoimpl.MessageState  `protogen:"open.v1"`
-	From              int64                   `protobuf:"varint,1,opt,name=from" json:"from,omitempty"`
-	To                int64                   `protobuf:"varint,2,opt,name=to" json:"to,omitempty"`
-	AttemptsUsed      uint32                  `protobuf:"varint,3,opt,name=attempts_used,json=attemptsUsed" json:"attempts_used,omitempty"`
-	LoggedFences      []*workv1.Fence         `protobuf:"bytes,4,rep,name=logged_fences,json=loggedFences" json:"logged_fences,omitempty"`
-	Class             millracev1.OutcomeClass `protobuf:"varint,5,opt,name=class,enum=millrace.v1.OutcomeClass" json:"class,omitempty"`
-	Detail            *millracev1.Failure     `protobuf:"bytes,6,opt,name=detail" json:"detail,omitempty"`
-	NeedsIsolation    bool                    `protobuf:"varint,7,opt,name=needs_isolation,json=needsIsolation" json:"needs_isolation,omitempty"`
-	ExtraAttemptState uint32                  `protobuf:"varint,8,opt,name=extra_attempt_state,json=extraAttemptState" json:"extra_attempt_state,omitempty"`
-	HostToAvoid       string                  `protobuf:"bytes,9,opt,name=host_to_avoid,json=hostToAvoid" json:"host_to_avoid,omitempty"`
-	PostponedRetry    *workv1.PostponedRetry  `protobuf:"bytes,240,opt,name=postponed_retry,json=postponedRetry" json:"postponed_retry,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	state               protoimpl.MessageState  `protogen:"open.v1"`
+	From                int64                   `protobuf:"varint,1,opt,name=from" json:"from,omitempty"`
+	To                  int64                   `protobuf:"varint,2,opt,name=to" json:"to,omitempty"`
+	AttemptsUsed        uint32                  `protobuf:"varint,3,opt,name=attempts_used,json=attemptsUsed" json:"attempts_used,omitempty"`
+	LoggedAttemptFences []*workv1.Fence         `protobuf:"bytes,4,rep,name=logged_attempt_fences,json=loggedAttemptFences" json:"logged_attempt_fences,omitempty"`
+	Class               millracev1.OutcomeClass `protobuf:"varint,5,opt,name=class,enum=millrace.v1.OutcomeClass" json:"class,omitempty"`
+	Detail              *millracev1.Failure     `protobuf:"bytes,6,opt,name=detail" json:"detail,omitempty"`
+	NeedsCrashIsolation bool                    `protobuf:"varint,7,opt,name=needs_crash_isolation,json=needsCrashIsolation" json:"needs_crash_isolation,omitempty"`
+	ExtraAttemptState   uint32                  `protobuf:"varint,8,opt,name=extra_attempt_state,json=extraAttemptState" json:"extra_attempt_state,omitempty"`
+	HostToAvoid         string                  `protobuf:"bytes,9,opt,name=host_to_avoid,json=hostToAvoid" json:"host_to_avoid,omitempty"`
+	PostponedRetry      *workv1.PostponedRetry  `protobuf:"bytes,240,opt,name=postponed_retry,json=postponedRetry" json:"postponed_retry,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *FailedRange) Reset() {
@@ -1317,9 +1317,9 @@ func (x *FailedRange) GetAttemptsUsed() uint32 {
 	return 0
 }
 
-func (x *FailedRange) GetLoggedFences() []*workv1.Fence {
+func (x *FailedRange) GetLoggedAttemptFences() []*workv1.Fence {
 	if x != nil {
-		return x.LoggedFences
+		return x.LoggedAttemptFences
 	}
 	return nil
 }
@@ -1338,9 +1338,9 @@ func (x *FailedRange) GetDetail() *millracev1.Failure {
 	return nil
 }
 
-func (x *FailedRange) GetNeedsIsolation() bool {
+func (x *FailedRange) GetNeedsCrashIsolation() bool {
 	if x != nil {
-		return x.NeedsIsolation
+		return x.NeedsCrashIsolation
 	}
 	return false
 }
@@ -1370,11 +1370,11 @@ var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\n" +
-	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xb9\x04\n" +
+	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xd1\x04\n" +
 	"\bSnapshot\x12\x1d\n" +
 	"\n" +
-	"fact_count\x18\x01 \x01(\x04R\tfactCount\x122\n" +
-	"\x05terms\x18\x02 \x03(\v2\x1c.millrace.facts.v1.TermStartR\x05terms\x12\x1e\n" +
+	"fact_count\x18\x01 \x01(\x04R\tfactCount\x12?\n" +
+	"\fleader_terms\x18\x02 \x03(\v2\x1c.millrace.facts.v1.TermStartR\vleaderTerms\x12\x1e\n" +
 	"\vlast_job_id\x18\x03 \x01(\x04R\tlastJobId\x12*\n" +
 	"\x04jobs\x18\x04 \x03(\v2\x16.millrace.facts.v1.JobR\x04jobs\x124\n" +
 	"\x04keys\x18\x05 \x03(\v2 .millrace.facts.v1.SubmissionKeyR\x04keys\x12)\n" +
@@ -1384,20 +1384,20 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x13worker_certificates\x18\t \x03(\v2$.millrace.facts.v1.WorkerCertificateR\x12workerCertificates\x12\x1d\n" +
 	"\n" +
 	"clock_skew\x18\n" +
-	" \x01(\x12R\tclockSkew\x12(\n" +
-	"\x10skew_measured_at\x18\v \x01(\x03R\x0eskewMeasuredAt\x12\x1f\n" +
+	" \x01(\x12R\tclockSkew\x123\n" +
+	"\x16clock_skew_measured_at\x18\v \x01(\x03R\x13clockSkewMeasuredAt\x12\x1f\n" +
 	"\vhas_standby\x18\f \x01(\bR\n" +
 	"hasStandby\x12#\n" +
 	"\rlacks_workers\x18\r \x01(\bR\flacksWorkers\"F\n" +
 	"\tTermStart\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12!\n" +
-	"\ffacts_before\x18\x02 \x01(\x04R\vfactsBefore\"\xb8\x02\n" +
+	"\ffacts_before\x18\x02 \x01(\x04R\vfactsBefore\"\xc5\x02\n" +
 	"\rSubmissionKey\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x10\n" +
 	"\x03job\x18\x03 \x01(\x04R\x03job\x12(\n" +
-	"\x10job_forgotten_at\x18\x05 \x01(\x03R\x0ejobForgottenAt\x12!\n" +
-	"\fis_temporary\x18\x06 \x01(\bR\visTemporary\x129\n" +
+	"\x10job_forgotten_at\x18\x05 \x01(\x03R\x0ejobForgottenAt\x12.\n" +
+	"\x13is_client_generated\x18\x06 \x01(\bR\x11isClientGenerated\x129\n" +
 	"\bidentity\x18\a \x01(\v2\x1d.millrace.work.v1.JobIdentityR\bidentity\x12#\n" +
 	"\rjob_succeeded\x18\b \x01(\bR\fjobSucceeded\x12!\n" +
 	"\frequest_hash\x18\t \x01(\x06R\vrequestHash\x12\x1d\n" +
@@ -1406,7 +1406,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	" \x01(\tR\trequestId\"V\n" +
 	"\x11WorkerCertificate\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12)\n" +
-	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\"\xd2\x10\n" +
+	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\"\xb6\x11\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12:\n" +
@@ -1431,36 +1431,33 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\tslot_time\x18\x12 \x01(\v2\x15.millrace.v1.SlotTimeR\bslotTime\x120\n" +
 	"\x14result_read_position\x18\x13 \x01(\x03R\x12resultReadPosition\x12.\n" +
 	"\x13result_outputs_read\x18\x14 \x01(\x03R\x11resultOutputsRead\x12,\n" +
-	"\x12worker_crash_count\x18& \x01(\rR\x10workerCrashCount\x12J\n" +
-	"\x16skipped_record_reports\x18\x15 \x03(\v2\x14.millrace.v1.FailureR\x14skippedRecordReports\x12H\n" +
+	"\x12worker_crash_count\x18& \x01(\rR\x10workerCrashCount\x12P\n" +
+	"\x19unreadable_record_reports\x18\x15 \x03(\v2\x14.millrace.v1.FailureR\x17unreadableRecordReports\x12H\n" +
 	"\x15failed_record_reports\x18\x16 \x03(\v2\x14.millrace.v1.FailureR\x13failedRecordReports\x12;\n" +
 	"\fdead_letters\x18\x17 \x01(\v2\x18.millrace.facts.v1.StageR\vdeadLetters\x120\n" +
 	"\x14failed_record_bounds\x18\x18 \x03(\x03R\x12failedRecordBounds\x12%\n" +
-	"\x0eretried_bounds\x18\x19 \x03(\x03R\rretriedBounds\x12\x1f\n" +
-	"\vreopened_at\x18\x1a \x01(\x03R\n" +
-	"reopenedAt\x125\n" +
+	"\x0eretried_bounds\x18\x19 \x03(\x03R\rretriedBounds\x12&\n" +
+	"\x0flast_retried_at\x18\x1a \x01(\x03R\rlastRetriedAt\x125\n" +
 	"\x17dead_letter_retry_count\x18\x1b \x01(\x03R\x14deadLetterRetryCount\x127\n" +
-	"\x18retry_from_scratch_count\x18\x1c \x01(\x03R\x15retryFromScratchCount\x12H\n" +
-	"\x15type_widening_failure\x18\x1d \x01(\v2\x14.millrace.v1.FailureR\x13typeWideningFailure\x12/\n" +
+	"\x18retry_from_scratch_count\x18\x1c \x01(\x03R\x15retryFromScratchCount\x12W\n" +
+	"\x1dfailure_requiring_wider_types\x18\x1d \x01(\v2\x14.millrace.v1.FailureR\x1afailureRequiringWiderTypes\x12/\n" +
 	"\x13lost_shuffle_server\x18\xca\x02 \x01(\tR\x11lostShuffleServer\x123\n" +
 	"\x15shuffle_loss_restarts\x18\xcb\x02 \x01(\rR\x13shuffleLossRestarts\x12U\n" +
 	"\x16pinned_table_snapshots\x18\xfe\x03 \x03(\v2\x1e.millrace.work.v1.LakeSnapshotR\x14pinnedTableSnapshots\x12!\n" +
 	"\fis_resumable\x18\x1e \x01(\bR\visResumable\x12*\n" +
-	"\x11last_batch_number\x18\x1f \x01(\rR\x0flastBatchNumber\x122\n" +
-	"\x15retries_before_reopen\x18  \x01(\x03R\x13retriesBeforeReopen\x12.\n" +
-	"\x13time_awaiting_retry\x18! \x01(\x03R\x11timeAwaitingRetry\x12%\n" +
-	"\x0erequired_facts\x18\" \x01(\x04R\rrequiredFacts\x12T\n" +
+	"\x11last_batch_number\x18\x1f \x01(\rR\x0flastBatchNumber\x12@\n" +
+	"\x1dretried_attempts_at_job_retry\x18  \x01(\x03R\x19retriedAttemptsAtJobRetry\x12.\n" +
+	"\x13time_awaiting_retry\x18! \x01(\x03R\x11timeAwaitingRetry\x126\n" +
+	"\x18fact_count_at_last_reset\x18\" \x01(\x04R\x14factCountAtLastReset\x12T\n" +
 	"\x15progress_before_retry\x18# \x01(\v2 .millrace.facts.v1.SavedProgressR\x13progressBeforeRetry\x122\n" +
-	"\acommits\x18- \x03(\v2\x18.millrace.work.v1.CommitR\acommits\x12I\n" +
-	"\x0fsuspended_retry\x18. \x01(\v2 .millrace.facts.v1.SavedProgressR\x0esuspendedRetry\x12#\n" +
-	"\rsuperseded_by\x18/ \x01(\x04R\fsupersededBy\x12\x1f\n" +
-	"\vhas_readers\x18$ \x01(\bR\n" +
-	"hasReaders\x12,\n" +
-	"\x12readers_changed_at\x18% \x01(\x03R\x10readersChangedAt\"H\n" +
+	"\acommits\x18- \x03(\v2\x18.millrace.work.v1.CommitR\acommits\x12T\n" +
+	"\x15failed_retry_progress\x18. \x01(\v2 .millrace.facts.v1.SavedProgressR\x13failedRetryProgress\x12#\n" +
+	"\rsuperseded_by\x18/ \x01(\x04R\fsupersededBy\x12.\n" +
+	"\x13has_reading_clients\x18$ \x01(\bR\x11hasReadingClients\x12;\n" +
+	"\x1areading_clients_changed_at\x18% \x01(\x03R\x17readingClientsChangedAt\"W\n" +
 	"\n" +
-	"PauseClock\x12\x1d\n" +
-	"\n" +
-	"past_total\x18\x01 \x01(\x03R\tpastTotal\x12\x1b\n" +
+	"PauseClock\x12,\n" +
+	"\x12ended_pauses_total\x18\x01 \x01(\x03R\x10endedPausesTotal\x12\x1b\n" +
 	"\tpaused_at\x18\x02 \x01(\x03R\bpausedAt\"\x95\x03\n" +
 	"\rSavedProgress\x12*\n" +
 	"\x04plan\x18\x02 \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x120\n" +
@@ -1471,7 +1468,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\bended_at\x18\a \x01(\x03R\aendedAt\x12.\n" +
 	"\x13time_awaiting_retry\x18\b \x01(\x03R\x11timeAwaitingRetry\x12>\n" +
 	"\vpause_clock\x18\t \x01(\v2\x1d.millrace.facts.v1.PauseClockR\n" +
-	"pauseClock\"\xcb\t\n" +
+	"pauseClock\"\xa3\n" +
+	"\n" +
 	"\x05Stage\x12\x14\n" +
 	"\x05width\x18\x01 \x01(\x03R\x05width\x12'\n" +
 	"\x0fprogress_weight\x18\x02 \x01(\x03R\x0eprogressWeight\x12'\n" +
@@ -1488,17 +1486,16 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x13max_batch_positions\x18\v \x01(\x03R\x11maxBatchPositions\x126\n" +
 	"\x17largest_batch_positions\x18\f \x01(\x03R\x15largestBatchPositions\x120\n" +
 	"\x14dead_lettered_bounds\x18\r \x03(\x03R\x12deadLetteredBounds\x12G\n" +
-	"\x14dead_letter_counters\x18\x0e \x01(\v2\x15.millrace.v1.CountersR\x12deadLetterCounters\x12-\n" +
-	"\x12exempt_bad_records\x18\xee\x05 \x01(\x03R\x10exemptBadRecords\x127\n" +
+	"\x14dead_letter_counters\x18\x0e \x01(\v2\x15.millrace.v1.CountersR\x12deadLetterCounters\x12A\n" +
+	"\x1dbad_records_exempt_from_limit\x18\xee\x05 \x01(\x03R\x19badRecordsExemptFromLimit\x127\n" +
 	"\x18dead_letter_index_bounds\x18\x0f \x03(\x03R\x15deadLetterIndexBounds\x121\n" +
 	"\bcounters\x18\x10 \x01(\v2\x15.millrace.v1.CountersR\bcounters\x12\x18\n" +
 	"\abatches\x18\x11 \x01(\x03R\abatches\x12\x16\n" +
 	"\x06merges\x18\x12 \x01(\x03R\x06merges\x12\x18\n" +
 	"\aelapsed\x18\x13 \x01(\x03R\aelapsed\x127\n" +
-	"\x18batch_count_before_retry\x18\x14 \x01(\x03R\x15batchCountBeforeRetry\x129\n" +
-	"\vpast_rounds\x18\x1e \x01(\v2\x18.millrace.facts.v1.StageR\n" +
-	"pastRounds\x129\n" +
-	"\astarted\x18\x1f \x03(\v2\x1f.millrace.facts.v1.RangeStartedR\astarted\x12.\n" +
+	"\x18batch_count_before_retry\x18\x14 \x01(\x03R\x15batchCountBeforeRetry\x12W\n" +
+	"\x1bpast_iteration_round_totals\x18\x1e \x01(\v2\x18.millrace.facts.v1.StageR\x18pastIterationRoundTotals\x12_\n" +
+	"\x1cstarted_at_most_once_batches\x18\x1f \x03(\v2\x1f.millrace.facts.v1.RangeStartedR\x18startedAtMostOnceBatches\x12.\n" +
 	"\x13input_still_growing\x18  \x01(\bR\x11inputStillGrowing\x12>\n" +
 	"\vinput_queue\x18! \x01(\v2\x1d.millrace.facts.v1.DoneRangesR\n" +
 	"inputQueue\"w\n" +
@@ -1507,15 +1504,15 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x06bounds\x18\x01 \x03(\x03R\x06bounds\x12\x1d\n" +
 	"\n" +
 	"has_output\x18\x02 \x03(\bR\thasOutput\x122\n" +
-	"\aoutputs\x18\x03 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"\xbc\x03\n" +
+	"\aoutputs\x18\x03 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"\xd6\x03\n" +
 	"\vFailedRange\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\x03R\x02to\x12#\n" +
-	"\rattempts_used\x18\x03 \x01(\rR\fattemptsUsed\x12<\n" +
-	"\rlogged_fences\x18\x04 \x03(\v2\x17.millrace.work.v1.FenceR\floggedFences\x12/\n" +
+	"\rattempts_used\x18\x03 \x01(\rR\fattemptsUsed\x12K\n" +
+	"\x15logged_attempt_fences\x18\x04 \x03(\v2\x17.millrace.work.v1.FenceR\x13loggedAttemptFences\x12/\n" +
 	"\x05class\x18\x05 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
-	"\x06detail\x18\x06 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12'\n" +
-	"\x0fneeds_isolation\x18\a \x01(\bR\x0eneedsIsolation\x12.\n" +
+	"\x06detail\x18\x06 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x122\n" +
+	"\x15needs_crash_isolation\x18\a \x01(\bR\x13needsCrashIsolation\x12.\n" +
 	"\x13extra_attempt_state\x18\b \x01(\rR\x11extraAttemptState\x12\"\n" +
 	"\rhost_to_avoid\x18\t \x01(\tR\vhostToAvoid\x12J\n" +
 	"\x0fpostponed_retry\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\x0epostponedRetryBBZ9github.com/millrace/millrace/internal/gen/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
@@ -1561,7 +1558,7 @@ var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*workv1.PostponedRetry)(nil), // 24: millrace.work.v1.PostponedRetry
 }
 var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
-	1,  // 0: millrace.facts.v1.Snapshot.terms:type_name -> millrace.facts.v1.TermStart
+	1,  // 0: millrace.facts.v1.Snapshot.leader_terms:type_name -> millrace.facts.v1.TermStart
 	4,  // 1: millrace.facts.v1.Snapshot.jobs:type_name -> millrace.facts.v1.Job
 	2,  // 2: millrace.facts.v1.Snapshot.keys:type_name -> millrace.facts.v1.SubmissionKey
 	3,  // 3: millrace.facts.v1.Snapshot.worker_certificates:type_name -> millrace.facts.v1.WorkerCertificate
@@ -1573,14 +1570,14 @@ var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	14, // 9: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
 	7,  // 10: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
 	15, // 11: millrace.facts.v1.Job.slot_time:type_name -> millrace.v1.SlotTime
-	16, // 12: millrace.facts.v1.Job.skipped_record_reports:type_name -> millrace.v1.Failure
+	16, // 12: millrace.facts.v1.Job.unreadable_record_reports:type_name -> millrace.v1.Failure
 	16, // 13: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
 	7,  // 14: millrace.facts.v1.Job.dead_letters:type_name -> millrace.facts.v1.Stage
-	16, // 15: millrace.facts.v1.Job.type_widening_failure:type_name -> millrace.v1.Failure
+	16, // 15: millrace.facts.v1.Job.failure_requiring_wider_types:type_name -> millrace.v1.Failure
 	17, // 16: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
 	6,  // 17: millrace.facts.v1.Job.progress_before_retry:type_name -> millrace.facts.v1.SavedProgress
 	18, // 18: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
-	6,  // 19: millrace.facts.v1.Job.suspended_retry:type_name -> millrace.facts.v1.SavedProgress
+	6,  // 19: millrace.facts.v1.Job.failed_retry_progress:type_name -> millrace.facts.v1.SavedProgress
 	14, // 20: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
 	7,  // 21: millrace.facts.v1.SavedProgress.stages:type_name -> millrace.facts.v1.Stage
 	16, // 22: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
@@ -1589,11 +1586,11 @@ var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	9,  // 25: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
 	19, // 26: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
 	19, // 27: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
-	7,  // 28: millrace.facts.v1.Stage.past_rounds:type_name -> millrace.facts.v1.Stage
-	20, // 29: millrace.facts.v1.Stage.started:type_name -> millrace.facts.v1.RangeStarted
+	7,  // 28: millrace.facts.v1.Stage.past_iteration_round_totals:type_name -> millrace.facts.v1.Stage
+	20, // 29: millrace.facts.v1.Stage.started_at_most_once_batches:type_name -> millrace.facts.v1.RangeStarted
 	8,  // 30: millrace.facts.v1.Stage.input_queue:type_name -> millrace.facts.v1.DoneRanges
 	21, // 31: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
-	22, // 32: millrace.facts.v1.FailedRange.logged_fences:type_name -> millrace.work.v1.Fence
+	22, // 32: millrace.facts.v1.FailedRange.logged_attempt_fences:type_name -> millrace.work.v1.Fence
 	23, // 33: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
 	16, // 34: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
 	24, // 35: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry

@@ -391,7 +391,7 @@ type Attach struct {
 	Host string `protobuf:"bytes,320,opt,name=host,proto3" json:"host,omitempty"`
 	// The name of the log of the worker's cluster, as in Attached.log_name. The leader of any other log
 	// refuses the session before it looks at the leases. Empty if the worker accepts any log here.
-	RequiredLogName []byte `protobuf:"bytes,321,opt,name=required_log_name,json=requiredLogName,proto3" json:"required_log_name,omitempty"`
+	ExpectedLogName []byte `protobuf:"bytes,321,opt,name=expected_log_name,json=expectedLogName,proto3" json:"expected_log_name,omitempty"`
 	// The worker's port for other workers, as IP:PORT; empty if it has none. The port is open only
 	// while the worker takes part in a shuffle.
 	ExchangeAddress string `protobuf:"bytes,330,opt,name=exchange_address,json=exchangeAddress,proto3" json:"exchange_address,omitempty"`
@@ -576,9 +576,9 @@ func (x *Attach) GetHost() string {
 	return ""
 }
 
-func (x *Attach) GetRequiredLogName() []byte {
+func (x *Attach) GetExpectedLogName() []byte {
 	if x != nil {
-		return x.RequiredLogName
+		return x.ExpectedLogName
 	}
 	return nil
 }
@@ -1024,7 +1024,7 @@ type Progress struct {
 	// keeps its range. All later messages about the lease repeat the value.
 	ReturnedFrom int64 `protobuf:"varint,240,opt,name=returned_from,json=returnedFrom,proto3" json:"returned_from,omitempty"`
 	// As in Outcome, so far.
-	LinkWait      *LinkWait `protobuf:"bytes,310,opt,name=link_wait,json=linkWait,proto3" json:"link_wait,omitempty"`
+	NetworkWait   *NetworkWait `protobuf:"bytes,310,opt,name=network_wait,json=networkWait,proto3" json:"network_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1136,16 +1136,16 @@ func (x *Progress) GetReturnedFrom() int64 {
 	return 0
 }
 
-func (x *Progress) GetLinkWait() *LinkWait {
+func (x *Progress) GetNetworkWait() *NetworkWait {
 	if x != nil {
-		return x.LinkWait
+		return x.NetworkWait
 	}
 	return nil
 }
 
-// LinkWait is the wall time for which network links have held up an attempt. A transfer in the
+// NetworkWait is the wall time for which network links have held up an attempt. A transfer in the
 // background counts only while the attempt waits for it.
-type LinkWait struct {
+type NetworkWait struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The time in which the attempt waited for any link.
 	Time *durationpb.Duration `protobuf:"bytes,1,opt,name=time,proto3" json:"time,omitempty"`
@@ -1159,20 +1159,20 @@ type LinkWait struct {
 	sizeCache         protoimpl.SizeCache
 }
 
-func (x *LinkWait) Reset() {
-	*x = LinkWait{}
+func (x *NetworkWait) Reset() {
+	*x = NetworkWait{}
 	mi := &file_millrace_work_v1_session_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *LinkWait) String() string {
+func (x *NetworkWait) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*LinkWait) ProtoMessage() {}
+func (*NetworkWait) ProtoMessage() {}
 
-func (x *LinkWait) ProtoReflect() protoreflect.Message {
+func (x *NetworkWait) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_work_v1_session_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1184,33 +1184,33 @@ func (x *LinkWait) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use LinkWait.ProtoReflect.Descriptor instead.
-func (*LinkWait) Descriptor() ([]byte, []int) {
+// Deprecated: Use NetworkWait.ProtoReflect.Descriptor instead.
+func (*NetworkWait) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{9}
 }
 
-func (x *LinkWait) GetTime() *durationpb.Duration {
+func (x *NetworkWait) GetTime() *durationpb.Duration {
 	if x != nil {
 		return x.Time
 	}
 	return nil
 }
 
-func (x *LinkWait) GetLink() Link {
+func (x *NetworkWait) GetLink() Link {
 	if x != nil {
 		return x.Link
 	}
 	return Link_LINK_UNSPECIFIED
 }
 
-func (x *LinkWait) GetShuffleServer() string {
+func (x *NetworkWait) GetShuffleServer() string {
 	if x != nil {
 		return x.ShuffleServer
 	}
 	return ""
 }
 
-func (x *LinkWait) GetShuffleServerTime() *durationpb.Duration {
+func (x *NetworkWait) GetShuffleServerTime() *durationpb.Duration {
 	if x != nil {
 		return x.ShuffleServerTime
 	}
@@ -1272,7 +1272,7 @@ type Outcome struct {
 	// The records whose calls succeeded after a failure, including those in `notable_calls`.
 	RecoveredRecords uint32 `protobuf:"varint,26,opt,name=recovered_records,json=recoveredRecords,proto3" json:"recovered_records,omitempty"`
 	// The part of `elapsed` in which a network link held the attempt up; absent if none did.
-	LinkWait *LinkWait `protobuf:"bytes,310,opt,name=link_wait,json=linkWait,proto3" json:"link_wait,omitempty"`
+	NetworkWait *NetworkWait `protobuf:"bytes,310,opt,name=network_wait,json=networkWait,proto3" json:"network_wait,omitempty"`
 	// As in Progress.
 	ReturnedFrom int64 `protobuf:"varint,240,opt,name=returned_from,json=returnedFrom,proto3" json:"returned_from,omitempty"`
 	// With the class RETURNED: the shuffle servers from which the attempt can't read. The list begins
@@ -1483,9 +1483,9 @@ func (x *Outcome) GetRecoveredRecords() uint32 {
 	return 0
 }
 
-func (x *Outcome) GetLinkWait() *LinkWait {
+func (x *Outcome) GetNetworkWait() *NetworkWait {
 	if x != nil {
-		return x.LinkWait
+		return x.NetworkWait
 	}
 	return nil
 }
@@ -2761,7 +2761,7 @@ type Lease struct {
 	// `inputs` and `table_outputs` of a large lease, as a Lease.
 	Overflow *OverflowObject `protobuf:"bytes,19,opt,name=overflow,proto3" json:"overflow,omitempty"`
 	// A batch of calls starts no call after this time, counted from its first. No limit when absent.
-	CallStartWindow *durationpb.Duration `protobuf:"bytes,20,opt,name=call_start_window,json=callStartWindow,proto3" json:"call_start_window,omitempty"`
+	TimeLimitForNewCalls *durationpb.Duration `protobuf:"bytes,20,opt,name=time_limit_for_new_calls,json=timeLimitForNewCalls,proto3" json:"time_limit_for_new_calls,omitempty"`
 	// For STAGE_INPUT_RECORDS: the position of the first record of `inputs`.
 	InputsFrom int64 `protobuf:"varint,21,opt,name=inputs_from,json=inputsFrom,proto3" json:"inputs_from,omitempty"`
 	// The lease takes no slot and no credit, and starts at once: see CallTraits.shared.
@@ -2958,9 +2958,9 @@ func (x *Lease) GetOverflow() *OverflowObject {
 	return nil
 }
 
-func (x *Lease) GetCallStartWindow() *durationpb.Duration {
+func (x *Lease) GetTimeLimitForNewCalls() *durationpb.Duration {
 	if x != nil {
-		return x.CallStartWindow
+		return x.TimeLimitForNewCalls
 	}
 	return nil
 }
@@ -3405,7 +3405,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\ttime_left\x18\x13 \x01(\v2\x19.google.protobuf.DurationR\btimeLeft\x12\x15\n" +
 	"\x05cores\x18\xd2\x01 \x01(\rR\x05cores\x12\x13\n" +
 	"\x04host\x18\xc0\x02 \x01(\tR\x04host\x12+\n" +
-	"\x11required_log_name\x18\xc1\x02 \x01(\fR\x0frequiredLogName\x12*\n" +
+	"\x11expected_log_name\x18\xc1\x02 \x01(\fR\x0fexpectedLogName\x12*\n" +
 	"\x10exchange_address\x18\xca\x02 \x01(\tR\x0fexchangeAddress\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -3442,7 +3442,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"used_cores\x18\x03 \x01(\x02R\tusedCores\x12*\n" +
 	"\x11used_memory_bytes\x18\x04 \x01(\x03R\x0fusedMemoryBytes\x12\x1b\n" +
 	"\tdisk_full\x18\x05 \x01(\bR\bdiskFull\x12&\n" +
-	"\x0erefuses_copies\x18\xca\x02 \x01(\bR\rrefusesCopies\"\xe9\x03\n" +
+	"\x0erefuses_copies\x18\xca\x02 \x01(\bR\rrefusesCopies\"\xf2\x03\n" +
 	"\bProgress\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x03R\arecords\x12\x14\n" +
@@ -3456,13 +3456,13 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"input_name\x18\b \x01(\tR\tinputName\x124\n" +
 	"\fcurrent_call\x18\t \x01(\v2\x11.millrace.v1.ItemR\vcurrentCall\x128\n" +
 	"\bprograms\x18\xfa\x01 \x03(\v2\x1b.millrace.v1.RunningProgramR\bprograms\x12$\n" +
-	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\x128\n" +
-	"\tlink_wait\x18\xb6\x02 \x01(\v2\x1a.millrace.work.v1.LinkWaitR\blinkWait\"\xd7\x01\n" +
-	"\bLinkWait\x12-\n" +
+	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\x12A\n" +
+	"\fnetwork_wait\x18\xb6\x02 \x01(\v2\x1d.millrace.work.v1.NetworkWaitR\vnetworkWait\"\xda\x01\n" +
+	"\vNetworkWait\x12-\n" +
 	"\x04time\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x04time\x12*\n" +
 	"\x04link\x18\x02 \x01(\x0e2\x16.millrace.work.v1.LinkR\x04link\x12%\n" +
 	"\x0eshuffle_server\x18\x03 \x01(\tR\rshuffleServer\x12I\n" +
-	"\x13shuffle_server_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x11shuffleServerTime\"\xe3\n" +
+	"\x13shuffle_server_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x11shuffleServerTime\"\xec\n" +
 	"\n" +
 	"\aOutcome\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
@@ -3493,8 +3493,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"input_name\x18\x17 \x01(\tR\tinputName\x126\n" +
 	"\rnotable_calls\x18\x18 \x03(\v2\x11.millrace.v1.ItemR\fnotableCalls\x12!\n" +
 	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\x12+\n" +
-	"\x11recovered_records\x18\x1a \x01(\rR\x10recoveredRecords\x128\n" +
-	"\tlink_wait\x18\xb6\x02 \x01(\v2\x1a.millrace.work.v1.LinkWaitR\blinkWait\x12$\n" +
+	"\x11recovered_records\x18\x1a \x01(\rR\x10recoveredRecords\x12A\n" +
+	"\fnetwork_wait\x18\xb6\x02 \x01(\v2\x1d.millrace.work.v1.NetworkWaitR\vnetworkWait\x12$\n" +
 	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\x12?\n" +
 	"\x1bunreachable_shuffle_servers\x18\xca\x02 \x03(\tR\x19unreachableShuffleServers\x12Q\n" +
 	"\x13unreachable_partner\x18\xcb\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\x12unreachablePartner\"\xf4\x01\n" +
@@ -3607,7 +3607,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x0eOverflowObject\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xde\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xea\n" +
 	"\n" +
 	"\x05Lease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
@@ -3632,8 +3632,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vfleet_slots\x18\x11 \x01(\rR\n" +
 	"fleetSlots\x12#\n" +
 	"\rreuses_inputs\x18\x12 \x01(\bR\freusesInputs\x12<\n" +
-	"\boverflow\x18\x13 \x01(\v2 .millrace.work.v1.OverflowObjectR\boverflow\x12E\n" +
-	"\x11call_start_window\x18\x14 \x01(\v2\x19.google.protobuf.DurationR\x0fcallStartWindow\x12\x1f\n" +
+	"\boverflow\x18\x13 \x01(\v2 .millrace.work.v1.OverflowObjectR\boverflow\x12Q\n" +
+	"\x18time_limit_for_new_calls\x18\x14 \x01(\v2\x19.google.protobuf.DurationR\x14timeLimitForNewCalls\x12\x1f\n" +
 	"\vinputs_from\x18\x15 \x01(\x03R\n" +
 	"inputsFrom\x12\x1f\n" +
 	"\vshares_slot\x18\x16 \x01(\bR\n" +
@@ -3712,7 +3712,7 @@ var file_millrace_work_v1_session_proto_goTypes = []any{
 	(*Credit)(nil),                    // 8: millrace.work.v1.Credit
 	(*Heartbeat)(nil),                 // 9: millrace.work.v1.Heartbeat
 	(*Progress)(nil),                  // 10: millrace.work.v1.Progress
-	(*LinkWait)(nil),                  // 11: millrace.work.v1.LinkWait
+	(*NetworkWait)(nil),               // 11: millrace.work.v1.NetworkWait
 	(*Outcome)(nil),                   // 12: millrace.work.v1.Outcome
 	(*EarlyStop)(nil),                 // 13: millrace.work.v1.EarlyStop
 	(*PostponedRetry)(nil),            // 14: millrace.work.v1.PostponedRetry
@@ -3771,10 +3771,10 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	34, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
 	35, // 17: millrace.work.v1.Progress.current_call:type_name -> millrace.v1.Item
 	36, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
-	11, // 19: millrace.work.v1.Progress.link_wait:type_name -> millrace.work.v1.LinkWait
-	31, // 20: millrace.work.v1.LinkWait.time:type_name -> google.protobuf.Duration
-	0,  // 21: millrace.work.v1.LinkWait.link:type_name -> millrace.work.v1.Link
-	31, // 22: millrace.work.v1.LinkWait.shuffle_server_time:type_name -> google.protobuf.Duration
+	11, // 19: millrace.work.v1.Progress.network_wait:type_name -> millrace.work.v1.NetworkWait
+	31, // 20: millrace.work.v1.NetworkWait.time:type_name -> google.protobuf.Duration
+	0,  // 21: millrace.work.v1.NetworkWait.link:type_name -> millrace.work.v1.Link
+	31, // 22: millrace.work.v1.NetworkWait.shuffle_server_time:type_name -> google.protobuf.Duration
 	6,  // 23: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
 	32, // 24: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
 	33, // 25: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
@@ -3792,7 +3792,7 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	31, // 37: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
 	31, // 38: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
 	35, // 39: millrace.work.v1.Outcome.notable_calls:type_name -> millrace.v1.Item
-	11, // 40: millrace.work.v1.Outcome.link_wait:type_name -> millrace.work.v1.LinkWait
+	11, // 40: millrace.work.v1.Outcome.network_wait:type_name -> millrace.work.v1.NetworkWait
 	16, // 41: millrace.work.v1.Outcome.unreachable_partner:type_name -> millrace.work.v1.ShuffleServer
 	39, // 42: millrace.work.v1.EarlyStop.failure:type_name -> millrace.v1.Failure
 	35, // 43: millrace.work.v1.EarlyStop.failed_call:type_name -> millrace.v1.Item
@@ -3835,7 +3835,7 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	39, // 80: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
 	25, // 81: millrace.work.v1.Lease.table_outputs:type_name -> millrace.work.v1.OutputList
 	23, // 82: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.OverflowObject
-	31, // 83: millrace.work.v1.Lease.call_start_window:type_name -> google.protobuf.Duration
+	31, // 83: millrace.work.v1.Lease.time_limit_for_new_calls:type_name -> google.protobuf.Duration
 	16, // 84: millrace.work.v1.Lease.partner:type_name -> millrace.work.v1.ShuffleServer
 	15, // 85: millrace.work.v1.OutputList.outputs:type_name -> millrace.work.v1.Output
 	48, // 86: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment

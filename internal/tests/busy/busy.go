@@ -55,7 +55,7 @@ func (c *Cluster) Views() []string {
 // With starts a coordinator whose log is in the given store, and fills it with workers and jobs. It then calls the
 // given function, and stops the coordinator.
 func With(ctx context.Context, objects store.Store, use func(*Cluster) error) error {
-	coord, err := coordinator.New(coordinator.Config{Store: objects, Durable: true, Address: "busy", MaxJobs: 4 * Jobs, MaxEndedJobs: Jobs, LeaseDuration: time.Hour})
+	coord, err := coordinator.New(coordinator.Config{Store: objects, HasDurableLog: true, Address: "busy", MaxJobs: 4 * Jobs, MaxEndedJobs: Jobs, LeaseDuration: time.Hour})
 	if err != nil {
 		return err
 	}

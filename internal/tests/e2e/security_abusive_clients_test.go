@@ -27,7 +27,7 @@ func (c *cluster) dialAsNewClient(name string) *grpc.ClientConn {
 		c.Fatalf("certs: %+v", got)
 	}
 	at := func(file string) string { return filepath.Join(c.dir, "pki", file) }
-	keeper, err := identity.OpenReloader(identity.Files{Cert: at(name + ".crt"), Key: at(name + ".key"), CA: at("ca.crt")})
+	keeper, err := identity.OpenCertReloader(identity.Files{Cert: at(name + ".crt"), Key: at(name + ".key"), CA: at("ca.crt")})
 	if err != nil {
 		c.Fatal(err)
 	}

@@ -194,7 +194,7 @@ func TestShuffle_ServerRequiresValidLease(t *testing.T) {
 	}
 	address := regexp.MustCompile(`workers is open.* address=(\S+)`).FindStringSubmatch(s.members[s.shuffleServer].log.String())[1]
 	read := func(role string) error {
-		keys, err := identity.OpenReloader(identity.Files{CA: s.path("pki/ca.crt"), Cert: s.path("pki/" + role + ".crt"), Key: s.path("pki/" + role + ".key")})
+		keys, err := identity.OpenCertReloader(identity.Files{CA: s.path("pki/ca.crt"), Cert: s.path("pki/" + role + ".crt"), Key: s.path("pki/" + role + ".key")})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -309,7 +309,7 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 	b.checkHeld(j, f)
 	t, pieces := &j.stages[r.Stage-1], b.piecesOf(f.Output)
 	if f.Kind == model.KindMerge {
-		if model.HasKeyedOutput(j.plan.Stages[r.Stage-1]) {
+		if model.HasKeySortedOutput(j.plan.Stages[r.Stage-1]) {
 			b.w.note("keyed merge")
 		}
 		if want := t.between(r.From, r.To); !slices.Equal(pieces, want) {
@@ -563,7 +563,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 		return true // planning timed out
 	}
 	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); hasRecords(j.plan, stage) &&
-		len(j.stages[stage-1].done) <= j.stages[stage-1].earlier && len(failed) > b.w.params.ledger.IdenticalFailureLimit {
+		len(j.stages[stage-1].done) <= j.stages[stage-1].earlier && len(failed) > b.w.params.ledger.BreakerFailureThreshold {
 		return true // many attempts failed, and none succeeded
 	}
 	return max(tries(runs, model.KindProcess, failing), tries(runs, model.KindMerge, failing)) >= b.attempts(job.ID) ||

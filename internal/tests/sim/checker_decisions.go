@@ -181,7 +181,7 @@ func (b *checker) checkIdle(l *leader, workers []placement.WorkerView) {
 	for _, k := range workers {
 		// The leader may pass over a worker that is full, or that has a time limit. If a batch has come to fit
 		// that limit, it is granted only at the next heartbeat.
-		mayPass := k.FreeSlots() == 0 || k.AllocationEndsAt > 0
+		mayPass := k.FreeSlots() == 0 || k.ScheduledShutdownAt > 0
 		if k.State == pb.WorkerState_WORKER_STATE_READY && mayPass && k.LeaseCredit > 0 {
 			busy++
 		}
@@ -235,7 +235,7 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	r := model.RangeFromProto(g.Lease.Range)
 	s := l.ledger.State()
 	j := s.Job(r.Job)
-	b.grants[model.FenceFromProto(g.Lease.Fence)] = grant{b.w.now, j.Settings.User, j.RequiredFacts}
+	b.grants[model.FenceFromProto(g.Lease.Fence)] = grant{b.w.now, j.Settings.User, j.FactCountAtLastReset}
 	if g.Lease.Kind == model.KindProcess {
 		b.checkHandover(l, r)
 		b.checkSpeculation(l, j, g)
@@ -279,21 +279,21 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	case g.Lease.Kind != model.KindMerge && inputs > b.w.params.ledger.MaxOutputsReadPerStage && !isFed(j.Plan, r.Stage):
 		b.fail("%v reads %d outputs, want at most %d", r, inputs, b.w.params.ledger.MaxOutputsReadPerStage)
 	case g.Lease.Kind == model.KindMerge || g.Lease.Kind == model.KindExecute || l.coordinator != b.w.leader():
-	case j.RequiredFacts > b.durable.FactCount: // the job's restart is not in the log yet, so the log's done ranges are stale
-	case b.durable.ObsoleteReason(g.Lease.Kind, r) == "the batch is done":
+	case j.FactCountAtLastReset > b.durable.FactCount: // the job's restart is not in the log yet, so the log's done ranges are stale
+	case b.durable.ReasonResultIsObsolete(g.Lease.Kind, r) == "the batch is done":
 		b.fail("%v is leased again after it is done", r)
 	}
 }
 
 // checkResponse checks that grants respect a worker's credit and labels, and that acknowledged
 // outcomes are in the log.
-func (b *checker) checkResponse(k *worker, r session.Response) {
+func (b *checker) checkResponse(k *worker, r session.CoordinatorResponse) {
 	for _, g := range r.Grants {
 		m := g.Payload.(work)
 		switch {
 		case b.ran[m.Fence]:
 			b.fail("lease %v is granted twice", m.Fence)
-		case !g.IsSlotSharer && k.machine.IsAttached() && k.machine.UnspentCredit() == 0:
+		case !g.SharesSlot && k.machine.IsAttached() && k.machine.UnspentLeaseCredit() == 0:
 			b.fail("%s gets a lease without credit", k.name)
 		case len(m.def.settings.RequiredLabels) > 0 && len(k.labels) == 0:
 			b.fail("%s gets a lease of a job whose label it lacks", k.name)
@@ -303,7 +303,7 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 	for _, a := range r.Acks {
 		o := b.reports[a.Fence]
 		hasResults := o != nil && o.Kind != model.KindExecute && (o.EarlyStop == nil || o.EarlyStop.Position > o.Range.From)
-		if hasResults && !a.WasRefused && model.IsSuccess(o.Class) && o.Kind != model.KindMerge && o.Kind != model.KindBisect && b.durable.ObsoleteReason(o.Kind, model.RangeFromProto(o.Range)) == "" && o.Fence.RequiredFacts >= b.durable.Job(model.JobID(o.Range.Job)).RequiredFacts {
+		if hasResults && !a.WasRefused && model.IsSuccess(o.Class) && o.Kind != model.KindMerge && o.Kind != model.KindBisect && b.durable.ReasonResultIsObsolete(o.Kind, model.RangeFromProto(o.Range)) == "" && o.Fence.RequiredFacts >= b.durable.Job(model.JobID(o.Range.Job)).FactCountAtLastReset {
 			b.fail("%v is acknowledged before it is in the log", o.Range)
 		}
 		delete(b.reports, a.Fence)
@@ -324,7 +324,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	job := a.Range.Job
 	logged := b.durable.Job(job)
 	// The lease dates from before the job was reopened.
-	before := logged != nil && a.Fence.RequiredFacts < logged.RequiredFacts
+	before := logged != nil && a.Fence.RequiredFacts < logged.FactCountAtLastReset
 	if j := b.jobs[job]; n > 1 && (a.plan.Stages[n-2].Commits || model.SendsResultToSink(a.plan.Stages[n-1])) &&
 		(j == nil || !j.over && !before && (len(j.stages) < n || !j.stages[n-2].complete())) {
 		b.fail("%s commits the result of job %d before it is in the log", k.name, job)
@@ -352,7 +352,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	// leader may have granted r.
 	rerun := func(r *run) bool {
 		started := r.class != model.ClassInputMissing && r.class != model.ClassIneligible
-		return again(r) && r.fence.RequiredFacts >= logged.RequiredFacts && started
+		return again(r) && r.fence.RequiredFacts >= logged.FactCountAtLastReset && started
 	}
 	usersCode := n > 0 && len(a.plan.Stages[n-1].Requires) > 0
 	if a.def.runsOnce() && usersCode && logged != nil && logged.BadRecordLimit().None() && !before &&
@@ -389,8 +389,8 @@ func (d *jobDef) runsUsersCode() bool {
 // checkMissingInput is called when an attempt finds its input deleted. It reports a fault unless the attempt is
 // obsolete.
 func (b *checker) checkMissingInput(a *attempt, object string) {
-	if j := b.jobs[a.Range.Job]; j != nil && !j.over && a.Fence.Term == b.durable.CurrentTerm() && !b.void(a.Fence) && b.durable.ObsoleteReason(a.Kind, a.Range) == "" &&
-		a.Fence.RequiredFacts >= b.durable.Job(a.Range.Job).RequiredFacts {
+	if j := b.jobs[a.Range.Job]; j != nil && !j.over && a.Fence.Term == b.durable.CurrentTerm() && !b.void(a.Fence) && b.durable.ReasonResultIsObsolete(a.Kind, a.Range) == "" &&
+		a.Fence.RequiredFacts >= b.durable.Job(a.Range.Job).FactCountAtLastReset {
 		b.fail("%s is deleted, but %v needs it", object, a.Range)
 	}
 }
@@ -417,8 +417,8 @@ func (b *checker) checkFinalState() {
 			b.fail("%s is not attached after the faults have ended", k.name)
 		case held+v.LeaseCount > 0:
 			b.fail("%s holds %d leases and outcomes, and the leader counts %d; want none after all jobs have ended", k.name, held, v.LeaseCount)
-		case v.LeaseCredit != m.UnspentCredit():
-			b.fail("%s has credit for %d leases, but the leader counts %d", k.name, m.UnspentCredit(), v.LeaseCredit)
+		case v.LeaseCredit != m.UnspentLeaseCredit():
+			b.fail("%s has credit for %d leases, but the leader counts %d", k.name, m.UnspentLeaseCredit(), v.LeaseCredit)
 		}
 	}
 }

@@ -51,7 +51,7 @@ func (h *handover) note(e ledger.Event) {
 // checkGathering checks that only inherited jobs wait for the previous leader's workers. A job must not wait if
 // the current leader has added or retried it.
 func (b *checker) checkGathering(l *leader, j *state.Job, reasons []placement.Reason) {
-	inherited := j.ID <= l.handover.lastJob && j.RequiredFacts <= l.handover.facts
+	inherited := j.ID <= l.handover.lastJob && j.FactCountAtLastReset <= l.handover.facts
 	if !inherited && slices.ContainsFunc(reasons, func(r placement.Reason) bool { return r.Kind == placement.AwaitsReconnects }) {
 		b.fail("job %d waits for the workers of a leader that never ran it", j.ID)
 	}
@@ -77,7 +77,7 @@ func (b *checker) checkHandover(l *leader, r model.Range) {
 		if a.Kind != model.KindProcess || !overlaps(a.Range) || a.Fence.Term >= l.term {
 			return false
 		}
-		return s.HasRequiredFacts(a.Fence) && a.Fence.RequiredFacts >= s.Job(r.Job).RequiredFacts
+		return s.HasFactsRequiredByLease(a.Fence) && a.Fence.RequiredFacts >= s.Job(r.Job).FactCountAtLastReset
 	}
 	for _, k := range b.w.workers {
 		if slices.Contains(l.handover.missing, k.id) && slices.ContainsFunc(k.attempts, runsIt) {

@@ -77,10 +77,10 @@ func (b *checker) checkRetries(l *leader, e ledger.Event, d *ledger.Decision) {
 }
 
 func (l *leader) retryModelOf(j *state.Job) *retryModel {
-	if m := l.retries[j.ID]; m == nil || m.reopened != j.RequiredFacts {
+	if m := l.retries[j.ID]; m == nil || m.reopened != j.FactCountAtLastReset {
 		def := l.w.defOf(j.EncodedSpec)
 		l.retries[j.ID] = &retryModel{
-			w: l.w, leader: l, job: j, def: def, reopened: j.RequiredFacts, items: make([]itemHistory, def.records),
+			w: l.w, leader: l, job: j, def: def, reopened: j.FactCountAtLastReset, items: make([]itemHistory, def.records),
 			granted: map[model.Fence]model.Range{}, workedAt: map[string]moment{}, hasFailed: map[string]bool{},
 		}
 	}

@@ -130,7 +130,7 @@ func (b *checker) mustKeepSlot(l *leader, j *state.Job, x placement.LeaseView) b
 		return false
 	}
 	k, _ := l.ledger.WorkerView(x.Worker, 0)
-	available := k.IsReady() && k.AllocationEndsAt == 0
+	available := k.IsReady() && k.ScheduledShutdownAt == 0
 	// others counts the user's other leases.
 	shared := b.w.params.ledger.SlotQuotasByUser != nil
 	others := 0

@@ -99,7 +99,7 @@ func (c *churn) join() *jobDef {
 	p := &c.params
 	p.recordWidth = blockBytes
 	s := &p.ledger.BatchSizing
-	for _, size := range []*int64{&s.InitialMaxBytes, &s.InitialMinBytes, &s.MaxBytes, &s.MaxExchangeBatchBytes, &s.ShuffleBlockBytes, &p.ledger.LargeStageBytes, &p.ledger.MinMergeBytes} {
+	for _, size := range []*int64{&s.InitialMaxBytes, &s.InitialMinBytes, &s.MaxBytes, &s.MaxExchangeBatchBytes, &s.ShuffleBlockBytes, &p.ledger.MinMultiSlotStageBytes, &p.ledger.MinMergeBytes} {
 		*size /= byteScale
 	}
 	d := &jobDef{

@@ -138,7 +138,7 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 	mayStop := a.calls().MayStop
 	from, to := a.records(k.w)
 	for r := from; r < to && a.stop == nil && a.returnsFrom == 0; r++ {
-		if a.CallStartWindow != nil && took > a.CallStartWindow.AsDuration() {
+		if a.TimeLimitForNewCalls != nil && took > a.TimeLimitForNewCalls.AsDuration() {
 			k.w.note("hand back")
 			a.stop = &workpb.EarlyStop{Position: a.positionOf(k.w, r)}
 			break
@@ -146,7 +146,7 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 		lasts, bad := k.call(d, r)
 		took += lasts
 		next := min(a.positionOf(k.w, r+1), int64(a.Range.To))
-		if late := a.CallStartWindow.AsDuration() + lateAfter; a.MayReturnRecords && took > late && next < int64(a.Range.To) {
+		if late := a.TimeLimitForNewCalls.AsDuration() + lateAfter; a.MayReturnRecords && took > late && next < int64(a.Range.To) {
 			a.returnsFrom = next
 			k.later(late, func() { k.returnRecords(a) })
 		}
@@ -172,7 +172,7 @@ func (k *worker) returnRecords(a *attempt) {
 	if slices.Contains(k.attempts, a) {
 		k.w.note("release")
 		k.returnedFrom[a.Fence] = a.returnsFrom
-		k.step(session.ProgressMade{})
+		k.step(session.UrgentProgressMade{})
 	}
 }
 

@@ -97,7 +97,7 @@ func (w *world) unlisted(p *workpb.Plan) *workpb.Plan {
 // retried.
 func (b *checker) checkStored() {
 	for _, j := range b.durable.Jobs {
-		if j.Phase.HasEnded() && !j.CanReopen() {
+		if j.Phase.HasEnded() && !j.CanBeRetried() {
 			continue
 		}
 		if d := b.jobs[j.ID].def; d.settings.SpecOverflow != nil && !j.AwaitsUploads && b.w.store.outputs[specName(j.ID, d)] == nil {

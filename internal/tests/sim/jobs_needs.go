@@ -80,7 +80,7 @@ func (b *checker) checkPermit(l *leader, p ledger.PermitCalls) {
 	j := l.ledger.State().Job(p.Job)
 	now := l.ledger.Now()
 	// Skip a job that is gone or was retried. A retry resets the rate limiter.
-	if j == nil || j.ReopenedAt > 0 {
+	if j == nil || j.LastRetriedAt > 0 {
 		return
 	}
 	interval := rates[jobspec.FormatValue(rateOf(j.Settings, p.Step))]

@@ -29,9 +29,9 @@ type holding struct {
 // makeShuffleServers replaces the jobs by queries with exchanges, and lets most workers keep their outputs.
 func (w *world) makeShuffleServers() {
 	w.params.large = 1
-	w.params.ledger.LargeStageBytes = 0
+	w.params.ledger.MinMultiSlotStageBytes = 0
 	for n, c := range w.clients {
-		for !c.def.settings.IsRestartable || !slices.ContainsFunc(c.def.plan.Stages, model.HasKeyedOutput) || len(c.def.flaws) > 0 {
+		for !c.def.settings.IsRestartable || !slices.ContainsFunc(c.def.plan.Stages, model.HasKeySortedOutput) || len(c.def.flaws) > 0 {
 			c.def = w.drawJob(n)
 		}
 		c.def.settings.ReadOnce = c.def.settings.ReadOnce || w.chance(0.5)
@@ -274,14 +274,14 @@ func (b *checker) checkCopies(l *leader, d *ledger.Decision) {
 	}
 	for _, o := range d.DeferredOrders {
 		o, is := o.(ledger.DropShuffleCopy)
-		if is && l.ledger.State().IsPartnerForOutput(o.Worker, o.Range, output.Name(o.Range.Proto(), o.Fence.Proto())) {
+		if is && l.ledger.State().HoldsPartnerCopyOfOutput(o.Worker, o.Range, output.Name(o.Range.Proto(), o.Fence.Proto())) {
 			b.fail("the copy of %v is dropped, but its attempt has won", o.Range)
 		}
 	}
 	for _, job := range l.ledger.State().Jobs {
 		for o := range job.LocalOutputs() {
 			// A client's polls would rarely fall into this short time.
-			if !job.Phase.HasEnded() && job.ResultStage() != nil && !job.MayLoseResult() {
+			if !job.Phase.HasEnded() && job.ResultStage() != nil && !job.MayRestartOnShuffleLoss() {
 				b.fail("a client could get rows of job %d, which still needs its shuffle servers", job.ID)
 			}
 			if o.Partner != nil && !job.Phase.HasEnded() {

@@ -119,7 +119,7 @@ func (p *driver) tick(a *attempt) {
 	}
 	if p.wants == 0 || w.chance(0.03) {
 		p.wants = uint32(w.pick(1, 6))
-		k.later(0, func() { k.step(session.ProgressMade{}) })
+		k.later(0, func() { k.step(session.UrgentProgressMade{}) })
 	}
 	p.connect()
 	p.apply()

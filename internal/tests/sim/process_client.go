@@ -174,7 +174,7 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 	from := c.readTo
 	to := c.readTo
 	var list []piece
-	if g := j.ResultStage(); g != nil && (j.Phase == state.PhaseDone || j.Settings.ReadOnce) && !j.MayLoseResult() {
+	if g := j.ResultStage(); g != nil && (j.Phase == state.PhaseDone || j.Settings.ReadOnce) && !j.MayRestartOnShuffleLoss() {
 		for _, x := range g.DoneRanges.List {
 			if x.From > to {
 				break
@@ -218,8 +218,8 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 func (c *client) finish() {
 	c.pending = true
 	switch j := c.w.checker.durable.Job(c.id); {
-	case j != nil && j.CanReopen() &&
-		(c.retries == 0 || j.IsSendingResult() || j.SuspendedRetry != nil && c.retries == 1) && c.w.chance(0.7):
+	case j != nil && j.CanBeRetried() &&
+		(c.retries == 0 || j.IsSendingResult() || j.FailedRetryProgress != nil && c.retries == 1) && c.w.chance(0.7):
 		c.retries++
 		c.readTo = 0
 		c.result = nil

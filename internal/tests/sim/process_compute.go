@@ -340,7 +340,7 @@ func (k *worker) output(a *attempt, o *workpb.Outcome, list []piece) {
 		}
 	}
 	// A merge by key always writes an object, because inline pieces would count as several outputs.
-	sorted := a.Kind == model.KindMerge && model.HasKeyedOutput(stage)
+	sorted := a.Kind == model.KindMerge && model.HasKeySortedOutput(stage)
 	if sorted || len(data) > maxInline || k.w.chance(k.w.params.large) {
 		out.Object = output.Name(a.Lease.Range, a.Lease.Fence)
 		out.ObjectBytes = int64(len(data))

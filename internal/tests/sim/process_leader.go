@@ -139,7 +139,7 @@ func (l *leader) ExecuteOrder(o ledger.Order) {
 	case ledger.Grant:
 		l.grant(o)
 	case ledger.Revoke:
-		l.send(o.Worker, o.Session, session.Response{
+		l.send(o.Worker, o.Session, session.CoordinatorResponse{
 			Revocations: []session.Revocation{{Fence: fence(o.Fence), OnlyIfQueued: o.OnlyIfQueued}},
 		})
 	case ledger.AcceptSession:
@@ -148,17 +148,17 @@ func (l *leader) ExecuteOrder(o ledger.Order) {
 			old.cut()
 		}
 		l.links[o.Worker] = l.arriving
-		a := &session.AttachResponse{Term: uint64(o.Term), LeaseDuration: o.LeaseDuration, HeartbeatInterval: o.HeartbeatInterval}
+		a := &session.AttachResponse{LeaderTerm: uint64(o.Term), LeaseDuration: o.LeaseDuration, HeartbeatInterval: o.HeartbeatInterval}
 		for _, f := range o.LeasesToKeep {
 			a.LeasesToKeep = append(a.LeasesToKeep, fence(f))
 		}
-		l.send(o.Worker, o.Session, session.Response{Attached: a})
+		l.send(o.Worker, o.Session, session.CoordinatorResponse{Attached: a})
 	case ledger.RefuseSession:
 		l.arriving.refuse()
 	case ledger.AcknowledgeHeartbeat:
-		l.send(o.Worker, o.Session, session.Response{AckedHeartbeat: o.Sequence})
+		l.send(o.Worker, o.Session, session.CoordinatorResponse{AckedHeartbeat: o.Sequence})
 	case ledger.AcknowledgeOutcome:
-		l.send(o.Worker, o.Session, session.Response{Acks: []session.OutcomeAck{{Fence: fence(o.Fence), WasRefused: o.RefusalReason != ""}}})
+		l.send(o.Worker, o.Session, session.CoordinatorResponse{Acks: []session.OutcomeAck{{Fence: fence(o.Fence), WasRefused: o.RefusalReason != ""}}})
 	case ledger.MigrateOutputs:
 		l.migrate(o)
 	case ledger.RepairOutput:
@@ -170,7 +170,7 @@ func (l *leader) ExecuteOrder(o ledger.Order) {
 			to.reach(func() { to.worker.dropHeld(o.Objects...) })
 		}
 	case ledger.DrainWorker:
-		l.send(o.Worker, o.Session, session.Response{ShouldDrain: true, DrainGracePeriod: o.Timeout})
+		l.send(o.Worker, o.Session, session.CoordinatorResponse{ShouldDrain: true, DrainGracePeriod: o.Timeout})
 	default:
 		l.doInStore(o)
 	}
@@ -226,9 +226,9 @@ type work struct {
 func (l *leader) grant(g ledger.Grant) {
 	r := model.RangeFromProto(g.Lease.Range)
 	j := l.ledger.State().Job(r.Job)
-	m := work{g.Lease, model.FenceFromProto(g.Lease.Fence), r, l.w.defOf(j.EncodedSpec), l.w.unlisted(j.Plan), j.TypeWideningFailure != nil}
-	l.send(g.Worker, g.Session, session.Response{
-		Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), IsSlotSharer: m.SharesSlot, Payload: m}},
+	m := work{g.Lease, model.FenceFromProto(g.Lease.Fence), r, l.w.defOf(j.EncodedSpec), l.w.unlisted(j.Plan), j.FailureRequiringWiderTypes != nil}
+	l.send(g.Worker, g.Session, session.CoordinatorResponse{
+		Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), SharesSlot: m.SharesSlot, Payload: m}},
 	})
 }
 
@@ -245,14 +245,14 @@ func (c *coordinator) ask(e ledger.Event, reply func(ledger.Response)) {
 	if cordon, is := e.(ledger.WorkersCordoned); is && !c.w.faulty {
 		e = ledger.WorkersCordoned{Workers: cordon.Workers}
 	}
-	if retry, is := e.(ledger.JobRetried); is && c.leader.dispatcher.IsJobEndPending(retry.Job) {
+	if retry, is := e.(ledger.JobRetried); is && c.leader.dispatcher.IsJobEndAwaitingLog(retry.Job) {
 		// A real coordinator delays a retry until the job's cleanup is done. Here the request is dropped, and the
 		// client repeats it.
 		return
 	}
 	if s, is := e.(ledger.JobSubmitted); is {
-		if earlier := c.leader.ledger.State().FindJobToContinue(s.Settings); earlier != nil {
-			if c.leader.dispatcher.IsJobEndPending(earlier.ID) {
+		if earlier := c.leader.ledger.State().FindResumableJobForBookmark(s.Settings); earlier != nil {
+			if c.leader.dispatcher.IsJobEndAwaitingLog(earlier.ID) {
 				return
 			}
 			s.RetryFirst = &ledger.JobRetried{Job: earlier.ID}

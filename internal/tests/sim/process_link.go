@@ -28,19 +28,19 @@ func (k *worker) dial(c *coordinator, n session.Number) {
 	k.link = l
 	k.w.after(l.arrival(&l.up), func() {
 		if !c.alive || c.isIsolated {
-			l.deliver(session.LinkBroken{Session: n})
+			l.deliver(session.ConnectionBroken{Session: n})
 			return
 		}
 		c.run(l.leaderLife, func() {
 			if c.leader == nil {
 				if c.led > 0 {
-					c.detector.RecordWorkerCall(c.w.now-c.ledSince, c.replica.State.LeaderLiveness)
+					c.detector.RecordWorkerAttachAttempt(c.w.now-c.ledSince, c.replica.State.LeaderLiveness)
 				}
-				l.deliver(session.LinkBroken{Session: n, Reason: session.BreakRedirected})
+				l.deliver(session.ConnectionBroken{Session: n, Reason: session.BreakRedirected})
 				return
 			}
 			l.leader = c.leader
-			l.deliver(session.LinkOpened{Session: n})
+			l.deliver(session.ConnectionOpened{Session: n})
 		})
 	})
 }
@@ -79,7 +79,7 @@ func (l *link) send(do func()) {
 }
 
 // send sends a response to a worker, if session n is still that worker's current session.
-func (l *leader) send(id model.WorkerID, n model.SessionID, r session.Response) {
+func (l *leader) send(id model.WorkerID, n model.SessionID, r session.CoordinatorResponse) {
 	if to := l.links[id]; to != nil && to.session == session.Number(n) {
 		to.deliver(session.ResponseReceived{Session: to.session, Response: r})
 	}
@@ -87,7 +87,7 @@ func (l *leader) send(id model.WorkerID, n model.SessionID, r session.Response) 
 
 // refuse ends the link of a refused session.
 func (l *link) refuse() {
-	l.deliver(session.LinkBroken{Session: l.session, Reason: session.BreakRefusedTemporarily})
+	l.deliver(session.ConnectionBroken{Session: l.session, Reason: session.BreakRefusedTemporarily})
 }
 
 // cut breaks a link.
@@ -98,7 +98,7 @@ func (l *link) cut() {
 	l.broken = true
 	k := l.worker
 	c := l.leader
-	l.w.after(l.notice(), func() { k.run(l.life, func() { k.step(session.LinkBroken{Session: l.session}) }) })
+	l.w.after(l.notice(), func() { k.run(l.life, func() { k.step(session.ConnectionBroken{Session: l.session}) }) })
 	if c == nil {
 		return
 	}

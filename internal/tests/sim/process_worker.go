@@ -166,7 +166,7 @@ func (k *worker) do(e session.Order) {
 	k.w.trace("    %s > %s", k.name, printable{e})
 	k.w.seen[reflect.TypeOf(e).Name()]++
 	switch e := e.(type) {
-	case session.OpenLink:
+	case session.OpenConnection:
 		if k.link != nil {
 			k.link.cut()
 		}
@@ -178,9 +178,9 @@ func (k *worker) do(e session.Order) {
 			c = one(k.w, k.w.coordinators)
 		}
 		k.dial(c, e.Session)
-	case session.SendMessage:
+	case session.SendRequest:
 		l := k.link
-		l.send(func() { l.receive(e.Message) })
+		l.send(func() { l.receive(e.Request) })
 	case session.SendHeartbeat:
 		k.sendHeartbeat(e)
 	case session.StartLease:
@@ -194,7 +194,7 @@ func (k *worker) do(e session.Order) {
 		}
 	case session.ExitAfterDrain:
 		k.stop(pb.GossipState_GOSSIP_STATE_LEFT)
-	case session.ExitAfterRefusal:
+	case session.ExitAfterAttachRefused:
 		k.stop(pb.GossipState_GOSSIP_STATE_DEAD)
 	case session.ScheduleWake:
 		k.wakes++
@@ -229,7 +229,7 @@ func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
 }
 
 // receive converts a worker's message into ledger events.
-func (l *link) receive(m session.Message) {
+func (l *link) receive(m session.WorkerRequest) {
 	k := l.worker
 	c := l.leader.coordinator
 	n := model.SessionID(l.session)
@@ -244,7 +244,7 @@ func (l *link) receive(m session.Message) {
 			GPUs:         k.gpus,
 			Labels:       k.labels,
 			Processors:   append(slices.Clip(k.processors), function),
-			SupervisorID: k.supervisor, LastCrash: workers.CrashReport{Count: k.crashes}, AllocationTimeLeft: m.Attach.RemainingRunTime,
+			SupervisorID: k.supervisor, LastCrash: workers.CrashReport{Count: k.crashes}, TimeUntilShutdown: m.Attach.RemainingRunTime,
 			ExchangeAddress: k.exchangeAddress(),
 		}}
 		for _, h := range m.Attach.Leases {
@@ -261,8 +261,8 @@ func (l *link) receive(m session.Message) {
 		return
 	}
 	request := &workpb.SessionRequest{IsDraining: m.IsDraining}
-	if m.Credit > 0 {
-		request.Credit = &workpb.Credit{Leases: uint32(m.Credit), MaxPrefetchDuration: durationpb.New(m.MaxPrefetchDuration)}
+	if m.LeaseCredit > 0 {
+		request.Credit = &workpb.Credit{Leases: uint32(m.LeaseCredit), MaxPrefetchDuration: durationpb.New(m.MaxPrefetchDuration)}
 	}
 	for _, o := range m.Outcomes {
 		request.Outcomes = append(request.Outcomes, outcomeOf(o))
@@ -347,7 +347,7 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	}
 	// A failure counts against the attempt's whole range, even if the attempt would have stopped early.
 	if failing(o.Class) && o.EarlyStop == nil {
-		a.run.To = model.Position(model.RetainedRange(o.Range, o.ReturnedFrom).To)
+		a.run.To = model.Position(model.RangeKeptByWorker(o.Range, o.ReturnedFrom).To)
 	}
 	if o.EarlyStop != nil {
 		k.returnedFrom[a.Fence] = max(o.EarlyStop.Position, o.EarlyStop.FailedTo)

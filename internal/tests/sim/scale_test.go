@@ -90,7 +90,7 @@ func (c *largeFleet) snapshotBytes() int {
 // fragments, leases, and gaps between done ranges.
 func TestScale(t *testing.T) {
 	config := ledger.DefaultConfig()
-	config.Fleet.LeaseDuration, config.Fleet.ReconnectTimeout, config.SuspensionThreshold = time.Hour, time.Hour, 0
+	config.Fleet.LeaseDuration, config.Fleet.ReconnectTimeout, config.LeaderFreezeThreshold = time.Hour, time.Hour, 0
 	c := &largeFleet{t: t, now: 1, ledger: ledger.New(config, state.New(), 1, 1, 1)}
 	for i := range fleetSize {
 		id := model.WorkerID(fmt.Sprintf("w%05d", i))

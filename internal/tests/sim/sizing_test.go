@@ -106,7 +106,7 @@ func (j sizingJob) run(maxSeconds float64) *sizingRun {
 	config := ledger.DefaultConfig()
 	config.Fleet.LeaseDuration = 1000 * time.Hour // the workers send no heartbeats
 	config.Fleet.ReconnectTimeout = config.Fleet.LeaseDuration
-	config.SuspensionThreshold = 0
+	config.LeaderFreezeThreshold = 0
 	config.BatchSizing.InitialMaxRecords = 80_000 // like Config.InitialMaxBytes of text
 	r := &sizingRun{
 		sizingJob: j, world: emptyWorld(j.seed), ledger: ledger.New(config, state.New(), 1, 1, 1),
@@ -178,7 +178,7 @@ func (r *sizingRun) process(grant ledger.Grant, outcome *workpb.Outcome) {
 	records := outcome.Range.To - from
 	cost := r.cost(int(grant.Worker[0]-'0'), float64(from)/float64(r.records))
 	noise := math.Exp(r.noise * r.world.NormFloat64())
-	if callFor := grant.Lease.CallStartWindow; callFor != nil && r.kind == recordFunction {
+	if callFor := grant.Lease.TimeLimitForNewCalls; callFor != nil && r.kind == recordFunction {
 		if calls := 1 + int64(callFor.AsDuration().Seconds()/cost.perRecord/noise); calls < records {
 			records = calls
 			outcome.EarlyStop = &workpb.EarlyStop{Position: from + calls}
@@ -197,7 +197,7 @@ func (r *sizingRun) processEachRecord(lease *workpb.Lease, outcome *workpb.Outco
 	seconds := 0.0
 	at := lease.Range.From
 	for ; at < lease.Range.To; at++ {
-		if r.kind == recordFunction && seconds > lease.CallStartWindow.AsDuration().Seconds() {
+		if r.kind == recordFunction && seconds > lease.TimeLimitForNewCalls.AsDuration().Seconds() {
 			outcome.EarlyStop = &workpb.EarlyStop{Position: at}
 			break
 		}

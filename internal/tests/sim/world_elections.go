@@ -114,7 +114,7 @@ func (c *coordinator) runElection() {
 		if c.detector.JudgeLeader(now, c.log.LeaderSilence(), c.replica.State.LeaderLiveness) == election.LeaderHealthy {
 			return
 		}
-		c.log.ChallengeLeader()
+		c.log.TakeOverIfLogUnchanged()
 	}
 	c.stepLog(nil)
 }
@@ -125,7 +125,7 @@ func (c *coordinator) recordLiveness() {
 		news = election.PeerDiscovered
 	}
 	logged := c.leader.ledger.State().LeaderLiveness
-	next := election.NextLiveness(logged, news, c.leader.ledger.HasHeartbeatingWorker(c.clock()))
+	next := election.ComputeLeaderLiveness(logged, news, c.leader.ledger.HasHeartbeatingWorker(c.clock()))
 	c.log.SetHeartbeats(next.HasStandby)
 	if next != logged {
 		c.step(ledger.LivenessChanged{LeaderLiveness: next})

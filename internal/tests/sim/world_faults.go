@@ -179,7 +179,7 @@ func (w *world) freezeLeader() {
 	l := &w.params.ledger
 	// Lengthen the freeze. If it ended just as a lease expires, the leader could not detect that it was frozen.
 	if w.params.steady && lasts > l.Fleet.LeaseDuration/2 {
-		lasts += l.Fleet.LeaseDuration/2 + 2*l.SuspensionThreshold
+		lasts += l.Fleet.LeaseDuration/2 + 2*l.LeaderFreezeThreshold
 	}
 	w.after(lasts, func() {
 		if c.frozen {

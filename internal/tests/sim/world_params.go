@@ -62,7 +62,7 @@ func (w *world) drawParams() params {
 	if l.steady {
 		l.ledger.FailoverGrace = time.Minute
 		l.ledger.Fleet.ReconnectTimeout = time.Minute
-		l.ledger.SuspensionThreshold = 100 * time.Millisecond
+		l.ledger.LeaderFreezeThreshold = 100 * time.Millisecond
 		l.ledger.SpeculationFactor = 0
 		often := w.between(3*time.Second, 20*time.Second)
 		switch w.pick(0, 3) {
@@ -119,23 +119,23 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	s.InitialMaxRecords = s.InitialMaxBytes
 	s.InitialMinRecords = s.InitialMinBytes
 	s.MaxRecords = s.MaxBytes
-	s.MaxFiles = w.pick(2, 20)
+	s.MaxFilesPerBatch = w.pick(2, 20)
 	s.MaxExchangeBatchBytes = int64(w.pick(20, 500))
-	s.ShuffleBlockBytes = s.MaxExchangeBatchBytes * int64(s.MaxFiles-1)
-	s.MaxMergeFanIn = int64(s.MaxFiles/4 + 2)
-	s.MinBlocksSavedByMerge = s.MaxExchangeBatchBytes % 2
+	s.ShuffleBlockBytes = s.MaxExchangeBatchBytes * int64(s.MaxFilesPerBatch-1)
+	s.MaxMergeFanIn = int64(s.MaxFilesPerBatch/4 + 2)
+	s.MinShuffleBlocksSavedByMerge = s.MaxExchangeBatchBytes % 2
 	c.MaxInlineLeaseBytes = one(w, []int{100, 10_000, c.MaxInlineLeaseBytes})
 	c.FailoverGrace = w.between(c.Fleet.LeaseDuration/2, 2*c.Fleet.LeaseDuration)
 	// SuspensionThreshold must be at least timerLag. Otherwise the leader would mistake a late timer for a suspension of
 	// its process.
-	c.SuspensionThreshold = max(w.between(0, 3*time.Second), timerLag)
+	c.LeaderFreezeThreshold = max(w.between(0, 3*time.Second), timerLag)
 	c.BackoffMax = w.between(time.Second, 4*time.Second)
 	c.NoProgressTimeout = w.between(2*time.Second, 20*time.Second)
 	c.SpeculationFactor = one(w, []float64{0, 1, 1.5, 3})
-	c.IdenticalFailureLimit = w.pick(2, 8)
+	c.BreakerFailureThreshold = w.pick(2, 8)
 	c.MaxBreakerCooldown = w.between(c.BackoffMax, 10*time.Second)
 	c.PreemptAfter = c.NoProgressTimeout / 2
-	c.LargeStageBytes = int64(w.pick(0, 1000)) * recordWidth
+	c.MinMultiSlotStageBytes = int64(w.pick(0, 1000)) * recordWidth
 	c.MergeFanIn = w.pick(2, 8)
 	c.MinMergeBytes = int64(w.pick(0, 2000))
 	c.MaxInlineResultBytes = w.pick(0, 2000)
@@ -145,13 +145,13 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	}
 	if w.chance(0.2) {
 		c.JobRetention = w.between(10*time.Second, time.Minute)
-		c.KeyRetention = w.between(time.Minute, 2*time.Minute)
+		c.SubmissionKeyRetention = w.between(time.Minute, 2*time.Minute)
 	}
 	if w.chance(0.1) {
 		c.MaxOutputsReadPerStage = w.pick(2, 20)
 	}
 	if w.chance(0.3) {
-		c.MaxUnreadBytes = int64(w.pick(1, 1000))
+		c.MaxUnreadResultBytes = int64(w.pick(1, 1000))
 	}
 	if w.chance(0.2) {
 		c.MaxLiveJobs = w.pick(1, 4)

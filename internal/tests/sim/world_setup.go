@@ -54,7 +54,7 @@ func (w *world) makeLocal(setup Setup) {
 		return
 	}
 	w.workers = []*worker{w.inProcess}
-	p.ledger.MaxBuiltinStageLeases = w.maybeNumber(0.5, 1, w.inProcess.slots)
+	p.ledger.MaxLeasesWithoutUserCode = w.maybeNumber(0.5, 1, w.inProcess.slots)
 	p.drains = 0
 	p.cordons = 0
 	// Remove the records that kill their worker. In `run` they would kill the coordinator too, so the crash would
@@ -101,7 +101,7 @@ func (b *checker) checkSetup(l *leader, g ledger.Grant) {
 	if slices.ContainsFunc(b.w.workers, func(k *worker) bool { return k.id == g.Worker && !k.mayRun(s) }) {
 		b.fail("%v is leased to %s, but hosts run all batches, and only the in-process worker plans and commits", r, g.Worker)
 	}
-	cores := b.w.params.ledger.MaxBuiltinStageLeases
+	cores := b.w.params.ledger.MaxLeasesWithoutUserCode
 	if cores == 0 || s == nil || model.RunsUserCode(s) {
 		return
 	}

@@ -29,10 +29,10 @@ func (k *worker) drawUntil() session.Time {
 func (b *checker) checkTimeLeft(l *leader, g ledger.Grant) {
 	w, _ := l.ledger.WorkerView(g.Worker, 0)
 	r := model.RangeFromProto(g.Lease.Range)
-	left := w.AllocationEndsAt.Sub(l.ledger.Now())
-	fresh := w.AllocationLifetime > 0 && left >= w.AllocationLifetime/10*9
+	left := w.ScheduledShutdownAt.Sub(l.ledger.Now())
+	fresh := w.ScheduledLifetime > 0 && left >= w.ScheduledLifetime/10*9
 	stream := l.ledger.State().Job(r.Job).StagePlan(r.Stage).GetCut().GetSerial()
-	if w.AllocationEndsAt == 0 || fresh || stream {
+	if w.ScheduledShutdownAt == 0 || fresh || stream {
 		return
 	}
 	for _, x := range l.ledger.JobLeaseViews(r.Job, math.MaxInt, 0) {

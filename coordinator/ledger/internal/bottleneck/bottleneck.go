@@ -1,7 +1,7 @@
 // Package bottleneck answers "why is this job slow?". It checks a stage's measurements for known signs of slowness, and
 // ranks the findings by the time that they have cost. It has no effect on scheduling.
 //
-// While a stage runs, the ledger records measurements in its [StageMetrics]. [Findings.WithStage] runs every detector
+// While a stage runs, the ledger records measurements in its [StageMetrics]. [Findings.WithStageFindings] runs every detector
 // on those measurements, and [Findings.TopReasons] selects the findings that are worth showing to the user.
 package bottleneck
 
@@ -36,12 +36,12 @@ type LiveStatus struct {
 	MostFrequentErrorCount int64            // how many failures had that error
 	StreamStatus           *pb.StreamStatus // nil unless a stream is running
 
-	// RunningBatchTime is the total time of the running batches. RunningLinkWaits is the part of that time spent
+	// RunningBatchTime is the total time of the running batches. RunningNetworkWaits is the part of that time spent
 	// waiting for network links. Both are as of each batch's latest report.
-	RunningBatchTime time.Duration
-	RunningLinkWaits LinkWaitTimes
-	// BatchesDelayedByLinks lists the running batches that have waited for a link.
-	BatchesDelayedByLinks []BatchSample
+	RunningBatchTime    time.Duration
+	RunningNetworkWaits NetworkWaitTimes
+	// BatchesDelayedByNetwork lists the running batches that have waited for a link.
+	BatchesDelayedByNetwork []BatchSample
 }
 
 // finding is the result of checking a job for one sign of slowness. The zero value means that the job doesn't show
@@ -68,9 +68,9 @@ func (s StageMetrics) IsTooBriefToDiagnose(now model.Time) bool {
 	return s.activeTime+waited < minDiagnosableTime
 }
 
-// WithStage checks one more stage for signs of slowness. It returns a copy of the findings that includes the results
+// WithStageFindings checks one more stage for signs of slowness. It returns a copy of the findings that includes the results
 // for that stage.
-func (all Findings) WithStage(s StageMetrics, live LiveStatus) Findings {
+func (all Findings) WithStageFindings(s StageMetrics, live LiveStatus) Findings {
 	e := newStageEvidence(s, live)
 	all = slices.Clone(all)
 

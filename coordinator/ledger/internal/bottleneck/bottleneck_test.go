@@ -58,13 +58,13 @@ func TestDetectors_DiagnoseStagesWithManyBatches(t *testing.T) {
 			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: durationpb.New(b.WorkTime)})
 			s.RecordFinishedBatch(b)
 		}
-		if got := (Findings{}).WithStage(s, LiveStatus{Now: model.Time(s.attemptTime / 2)}).TopReasons(s.attemptTime / 2); joinReasonKinds(got) != c.want {
+		if got := (Findings{}).WithStageFindings(s, LiveStatus{Now: model.Time(s.attemptTime / 2)}).TopReasons(s.attemptTime / 2); joinReasonKinds(got) != c.want {
 			t.Errorf("%s: got %v, want %q", name, got, c.want)
 		}
 	}
 }
 
-func TestSlowLink_IsReportedInsteadOfSlowWorker(t *testing.T) {
+func TestSlowNetwork_IsReportedInsteadOfSlowWorker(t *testing.T) {
 	for name, c := range map[string]struct {
 		// onB is the duration of a batch on worker b, and linkOnB is the part of it spent on a link. A batch on
 		// worker a takes one second.
@@ -81,30 +81,30 @@ func TestSlowLink_IsReportedInsteadOfSlowWorker(t *testing.T) {
 		for range 10 {
 			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: durationpb.New(time.Second)})
 			s.RecordFinishedBatch(BatchSample{Worker: "a", To: 1, WorkTime: time.Second})
-			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: durationpb.New(c.onB), LinkWait: &workpb.LinkWait{Time: durationpb.New(c.linkOnB), Link: workpb.Link_LINK_STORE}})
+			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: durationpb.New(c.onB), NetworkWait: &workpb.NetworkWait{Time: durationpb.New(c.linkOnB), Link: workpb.Link_LINK_STORE}})
 			s.RecordFinishedBatch(BatchSample{Worker: "b", To: 1, WorkTime: c.onB - c.linkOnB})
 		}
-		if got := (Findings{}).WithStage(s, LiveStatus{Now: model.Time(s.attemptTime / 2)}).TopReasons(s.attemptTime / 2); joinReasonKinds(got) != c.want {
+		if got := (Findings{}).WithStageFindings(s, LiveStatus{Now: model.Time(s.attemptTime / 2)}).TopReasons(s.attemptTime / 2); joinReasonKinds(got) != c.want {
 			t.Errorf("%s: got %v, want %q", name, got, c.want)
 		}
 	}
 }
 
-func TestSlowLink_DistinguishesWorkerLinkFromSharedLink(t *testing.T) {
+func TestSlowNetwork_DistinguishesWorkerLinkFromSharedLink(t *testing.T) {
 	for onB, want := range map[time.Duration]string{3 * time.Second: "the link to the store", 30 * time.Second: "the link to worker b took 15 times"} {
 		s := StageMetrics{Plan: &workpb.Plan{Stages: []*workpb.StagePlan{{}}}, StageNumber: 1, AvailableSlots: 2}
 		s.SetWaitState(0, NotWaiting, 2)
-		for _, b := range []BatchSample{{Worker: "a", To: 1, LinkWait: 2 * time.Second}, {Worker: "b", To: 1, LinkWait: onB}} {
-			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: durationpb.New(b.LinkWait), LinkWait: &workpb.LinkWait{Time: durationpb.New(b.LinkWait), Link: workpb.Link_LINK_STORE}})
+		for _, b := range []BatchSample{{Worker: "a", To: 1, NetworkWaitTime: 2 * time.Second}, {Worker: "b", To: 1, NetworkWaitTime: onB}} {
+			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: durationpb.New(b.NetworkWaitTime), NetworkWait: &workpb.NetworkWait{Time: durationpb.New(b.NetworkWaitTime), Link: workpb.Link_LINK_STORE}})
 			s.RecordFinishedBatch(b)
 		}
-		if got := (Findings{}).WithStage(s, LiveStatus{Now: model.Time(onB)}).TopReasons(onB); len(got) != 1 || !strings.Contains(got[0].Finding, want) {
+		if got := (Findings{}).WithStageFindings(s, LiveStatus{Now: model.Time(onB)}).TopReasons(onB); len(got) != 1 || !strings.Contains(got[0].Finding, want) {
 			t.Errorf("got %v, want %q", got, want)
 		}
 	}
 }
 
-func TestSlowLink_DistinguishesOneHostFromAllHosts(t *testing.T) {
+func TestSlowNetwork_DistinguishesOneHostFromAllHosts(t *testing.T) {
 	// Each word is a batch: its host, the shuffle server for which it has waited longest, and the tenths of its wait
 	// for that shuffle server.
 	for batches, want := range map[string]string{
@@ -119,17 +119,17 @@ func TestSlowLink_DistinguishesOneHostFromAllHosts(t *testing.T) {
 		s.SetWaitState(0, NotWaiting, 8)
 		for b := range strings.FieldsSeq(batches) {
 			whole, part := durationpb.New(10*time.Second), durationpb.New(time.Duration(b[2]-'0')*time.Second)
-			wait := &workpb.LinkWait{Time: whole, Link: workpb.Link_LINK_WORKER, ShuffleServerTime: part}
-			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: whole, LinkWait: wait})
+			wait := &workpb.NetworkWait{Time: whole, Link: workpb.Link_LINK_WORKER, ShuffleServerTime: part}
+			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: whole, NetworkWait: wait})
 			s.RecordShuffleFetch(b[:1], b[1:2], wait)
 		}
-		if got := (Findings{}).WithStage(s, LiveStatus{Now: model.Time(10 * time.Second)}).TopReasons(0); len(got) != 1 || !strings.Contains(got[0].Finding, want) {
+		if got := (Findings{}).WithStageFindings(s, LiveStatus{Now: model.Time(10 * time.Second)}).TopReasons(0); len(got) != 1 || !strings.Contains(got[0].Finding, want) {
 			t.Errorf("%s: got %v, want %q", batches, got, want)
 		}
 	}
 }
 
-func TestSlowLink_HidesCheaperMisleadingFindings(t *testing.T) {
+func TestSlowNetwork_HidesSymptomsThatCostLessTime(t *testing.T) {
 	var all Findings
 	for i, kind := range []string{"skew", "no_slot", "slow_worker", "link", "retries"} {
 		all = all.add(kind, finding{timeLost: time.Duration(i+1) * 10 * time.Second})
@@ -139,9 +139,9 @@ func TestSlowLink_HidesCheaperMisleadingFindings(t *testing.T) {
 	}
 }
 
-func TestSlowLink_EveryLinkHasNameAndAdvice(t *testing.T) {
+func TestSlowNetwork_EveryLinkHasNameAndAdvice(t *testing.T) {
 	for link, name := range workpb.Link_name {
-		if link > 0 && (int(link) >= len(linkDescriptions) || linkDescriptions[link].name == "" || linkDescriptions[link].advice == "") {
+		if link > 0 && (int(link) >= len(networkLinkDescriptions) || networkLinkDescriptions[link].name == "" || networkLinkDescriptions[link].advice == "") {
 			t.Errorf("%s has no row in links", name)
 		}
 	}
@@ -156,7 +156,7 @@ func TestDetectors_FindKeySkewAmongFewBatches(t *testing.T) {
 		for i, n := range records {
 			s.RecordFinishedBatch(BatchSample{From: model.Position(i), To: model.Position(i + 1), Records: n, WorkTime: time.Duration(n) * time.Millisecond})
 		}
-		if got := (Findings{}).WithStage(s, LiveStatus{}).TopReasons(0); joinReasonKinds(got) != want {
+		if got := (Findings{}).WithStageFindings(s, LiveStatus{}).TopReasons(0); joinReasonKinds(got) != want {
 			t.Errorf("%v: got %v, want %q", records, got, want)
 		}
 	}
@@ -169,7 +169,7 @@ func TestDetectors_FindStreamLagAndLaggingWatermark(t *testing.T) {
 			Lag: &durationpb.Duration{Seconds: c.lag}, Target: durationpb.New(time.Second), HeldBackBy: "a",
 			Partitions: []*pb.StreamPartition{{Name: "a", EventTime: &timestamppb.Timestamp{}}, {Name: "b", EventTime: &timestamppb.Timestamp{Seconds: c.gap}}},
 		}
-		if got := (Findings{}).WithStage(s, LiveStatus{StreamStatus: status}).TopReasons(0); joinReasonKinds(got) != want {
+		if got := (Findings{}).WithStageFindings(s, LiveStatus{StreamStatus: status}).TopReasons(0); joinReasonKinds(got) != want {
 			t.Errorf("got %v, want %q", got, want)
 		}
 	}

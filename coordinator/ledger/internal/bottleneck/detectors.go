@@ -26,29 +26,29 @@ var detectors = []struct {
 	detect       func(*stageEvidence) finding
 	suppressedBy []string // the sign is skipped if a sign of one of these kinds was found
 }{
-	{slowLinkKind, isBoundedStage, detectSlowLink, nil},
-	{"full_disk", isBoundedStage, detectFullDisk, nil},
-	{"no_slot", isBoundedStage, detectSlotShortage, []string{slowLinkKind}},
+	{slowLinkKind, isNonStreamStage, detectSlowNetworkLink, nil},
+	{"full_disk", isNonStreamStage, detectFullDisk, nil},
+	{"no_slot", isNonStreamStage, detectSlotShortage, []string{slowLinkKind}},
 	{"rate", isAnyStage, detectRateLimit, nil},
 	{"retries", isAnyStage, detectRetryOverhead, []string{slowLinkKind}},
-	{"reader", isBoundedProcessingStage, detectSlowReader, nil},
-	{"concurrency", isBoundedProcessingStage, detectConcurrencyLimit, []string{slowLinkKind, "rate", "reader"}},
-	{"skew", model.IsPartitioned, detectKeySkew, nil},
-	{"one_batch", isBoundedProcessingStage, detectSingleBatchStage, []string{"rate"}},
-	{"large_file", isBoundedProcessingStage, detectUnsplittableFile, []string{"rate", "one_batch"}},
-	{"slow_worker", isBoundedProcessingStage, detectSlowWorker, []string{slowLinkKind, "rate"}},
-	{"straggler", isBoundedProcessingStage, detectStraggler, []string{slowLinkKind, "rate", "skew", "large_file", "slow_worker"}},
-	{"few_batches", isBoundedProcessingStage, detectTooFewBatches, []string{"rate", "skew", "large_file", "straggler"}},
-	{"small_batches", isBoundedProcessingStage, detectSmallBatches, []string{slowLinkKind, "rate", "retries", "slow_worker"}},
-	{"small_files", isBoundedProcessingStage, detectSmallFiles, []string{"rate", "retries", "small_batches"}},
+	{"reader", isNonStreamProcessingStage, detectSlowResultReader, nil},
+	{"concurrency", isNonStreamProcessingStage, detectConcurrencyLimit, []string{slowLinkKind, "rate", "reader"}},
+	{"skew", model.ReadsShufflePartitions, detectKeySkew, nil},
+	{"one_batch", isNonStreamProcessingStage, detectSingleBatchStage, []string{"rate"}},
+	{"large_file", isNonStreamProcessingStage, detectUnsplittableFile, []string{"rate", "one_batch"}},
+	{"slow_worker", isNonStreamProcessingStage, detectSlowWorker, []string{slowLinkKind, "rate"}},
+	{"straggler", isNonStreamProcessingStage, detectStraggler, []string{slowLinkKind, "rate", "skew", "large_file", "slow_worker"}},
+	{"few_batches", isNonStreamProcessingStage, detectTooFewBatches, []string{"rate", "skew", "large_file", "straggler"}},
+	{"small_batches", isNonStreamProcessingStage, detectSmallBatches, []string{slowLinkKind, "rate", "retries", "slow_worker"}},
+	{"small_files", isNonStreamProcessingStage, detectSmallFiles, []string{"rate", "retries", "small_batches"}},
 	{"stream_lag", isStreamStage, detectStreamLag, nil},
 	{"watermark", isStreamStage, detectLaggingWatermark, nil},
 }
 
-func isAnyStage(*workpb.StagePlan) bool                 { return true }
-func isStreamStage(s *workpb.StagePlan) bool            { return s.GetCut().GetSerial() }
-func isBoundedStage(s *workpb.StagePlan) bool           { return !isStreamStage(s) }
-func isBoundedProcessingStage(s *workpb.StagePlan) bool { return s != nil && isBoundedStage(s) }
+func isAnyStage(*workpb.StagePlan) bool                   { return true }
+func isStreamStage(s *workpb.StagePlan) bool              { return s.GetCut().GetSerial() }
+func isNonStreamStage(s *workpb.StagePlan) bool           { return !isStreamStage(s) }
+func isNonStreamProcessingStage(s *workpb.StagePlan) bool { return s != nil && isNonStreamStage(s) }
 
 // The thresholds at which the signs of slowness are reported.
 const (
@@ -82,7 +82,7 @@ func detectFullDisk(e *stageEvidence) finding {
 	}
 	return finding{
 		timeLost: cost,
-		text:     fmt.Sprintf("The job waited %v for room: %s.", placement.RoundForDisplay(cost), trimForSentence(e.lastDiskFullError)),
+		text:     fmt.Sprintf("The job waited %v for room: %s.", placement.RoundForDisplay(cost), trimForUseInMessage(e.lastDiskFullError)),
 		advice:   "Make room on that disk, or use a larger one.",
 	}
 }
@@ -124,13 +124,13 @@ func detectRetryOverhead(e *stageEvidence) finding {
 	advice := "`millrace logs` shows what happened to the attempts and their workers."
 	if e.MostFrequentErrorCount != 0 {
 		times := placement.FormatCount(int(e.MostFrequentErrorCount), "time", "times")
-		text += fmt.Sprintf("; the most frequent error (%s): %s", times, trimForSentence(e.MostFrequentError))
+		text += fmt.Sprintf("; the most frequent error (%s): %s", times, trimForUseInMessage(e.MostFrequentError))
 		advice = "Fix the error's cause; if a service is overloaded, lower -j or set --rate."
 	}
 	return finding{timeLost: cost, text: text + ".", advice: advice}
 }
 
-func detectSlowReader(e *stageEvidence) finding {
+func detectSlowResultReader(e *stageEvidence) finding {
 	waited := e.timeLostByReason[WaitForReader]
 	if durationShare(waited, e.activeTime) <= idleShareThreshold {
 		return finding{}
@@ -159,10 +159,10 @@ func detectConcurrencyLimit(e *stageEvidence) finding {
 func detectKeySkew(e *stageEvidence) finding {
 	b := e.longestBatch
 	keyed := slices.IndexFunc(e.stagePlan.Reads, func(r *workpb.StageRead) bool { return r.Mode.IsKeyed() })
-	if keyed < 0 || e.otherBatches.batches == 0 || b.Records < minSkewedRecords {
+	if keyed < 0 || e.totalsWithoutLongestBatch.batches == 0 || b.Records < minSkewedRecords {
 		return finding{}
 	}
-	perPartition := float64(e.otherBatches.records) / float64(e.otherBatches.positions)
+	perPartition := float64(e.totalsWithoutLongestBatch.records) / float64(e.totalsWithoutLongestBatch.positions)
 	if float64(b.Records) <= skewRecordRatio*perPartition*float64(b.To-b.From) {
 		return finding{}
 	}
@@ -170,9 +170,9 @@ func detectKeySkew(e *stageEvidence) finding {
 	key := "key"
 	// Name the key, unless it is an internal column of the planner, which would mean nothing to the user.
 	if name := e.stagePlan.Reads[keyed].Key; name != "" && !strings.Contains(name, "__") {
-		key += " (" + trimForSentence(name) + ")"
+		key += " (" + trimForUseInMessage(name) + ")"
 	}
-	share := float64(b.Records) / float64(b.Records+e.otherBatches.records)
+	share := float64(b.Records) / float64(b.Records+e.totalsWithoutLongestBatch.records)
 	return finding{
 		timeLost: e.timeLostToLongestBatch(),
 		text:     fmt.Sprintf("A frequent %s put %s of the records of stage %s into one batch.", key, formatPercent(share), e.stageLabel()),
@@ -192,7 +192,7 @@ func detectSingleBatchStage(e *stageEvidence) finding {
 	text := fmt.Sprintf("Stage %s ran for %v as one batch, on %d of %d slots",
 		e.stageLabel(), placement.RoundForDisplay(b.WorkTime), b.Slots, e.AvailableSlots)
 	if e.stagePlan.Reason != "" {
-		text += ": " + trimForSentence(strings.TrimPrefix(e.stagePlan.Reason, protocol.OneBatchLabel))
+		text += ": " + trimForUseInMessage(strings.TrimPrefix(e.stagePlan.Reason, protocol.OneBatchLabel))
 	}
 	return finding{
 		timeLost: scaleDuration(b.WorkTime, idleShare),
@@ -204,14 +204,14 @@ func detectSingleBatchStage(e *stageEvidence) finding {
 // detectUnsplittableFile finds a large file that one batch must process alone while other slots are idle.
 func detectUnsplittableFile(e *stageEvidence) finding {
 	b := e.longestBatch
-	if !e.readsFiles() || !e.longestBatchIdlesSlots() {
+	if !e.readsFiles() || !e.didLongestBatchLeaveSlotsIdle() {
 		return finding{}
 	}
 
 	split := e.Layout.FirstAndLastSplit(b.From, b.To)[0]
 	f := e.fragmentForSplit(split)
 	bytes := cmp.Or(f.GetSizeBytes(), e.Layout.EstimateBytes(b.From, b.To))
-	others := e.otherBatches
+	others := e.totalsWithoutLongestBatch
 	worthSplitting := bytes >= largeFileBytes || b.WorkTime >= longBatchDuration && others.batches == 0
 	isTypicalSize := others.batches >= int64(max(e.AvailableSlots, 1)) && int64(b.To-b.From) < 2*others.positions/others.batches
 	if !worthSplitting || isTypicalSize || !e.Layout.IsUnsplittableFile(b.From, b.To) {
@@ -238,7 +238,7 @@ func detectUnsplittableFile(e *stageEvidence) finding {
 // detectSlowWorker compares the slowest worker with all the others together.
 func detectSlowWorker(e *stageEvidence) finding {
 	// Partitions differ in size, so the workers' speeds can't be compared in such a stage.
-	if !model.HasRecordPositions(e.stagePlan) {
+	if !model.PositionsIdentifyRecords(e.stagePlan) {
 		return finding{}
 	}
 
@@ -279,8 +279,8 @@ func detectSlowWorker(e *stageEvidence) finding {
 // detectStraggler finds a batch that takes much longer than the others.
 func detectStraggler(e *stageEvidence) finding {
 	b := e.longestBatch
-	meanTime := e.otherBatches.meanBatchTime()
-	if e.otherBatches.batches == 0 || b.WorkTime <= max(longBatchDuration, stragglerTimeRatio*meanTime) {
+	meanTime := e.totalsWithoutLongestBatch.meanBatchTime()
+	if e.totalsWithoutLongestBatch.batches == 0 || b.WorkTime <= max(longBatchDuration, stragglerTimeRatio*meanTime) {
 		return finding{}
 	}
 
@@ -290,10 +290,10 @@ func detectStraggler(e *stageEvidence) finding {
 		verb = "has run"
 	}
 	switch {
-	case b.SlowRecord != "":
-		location = ", at " + trimForSentence(b.SlowRecord)
+	case b.SlowCallRecordName != "":
+		location = ", at " + trimForUseInMessage(b.SlowCallRecordName)
 	case b.InputName != "":
-		location = ", in " + trimForSentence(b.InputName)
+		location = ", in " + trimForUseInMessage(b.InputName)
 	case e.readsFiles():
 		split := e.Layout.FirstAndLastSplit(b.From, b.To)[0]
 		location = fmt.Sprintf(", in the file %s from offset %d", e.displayFileName(split), split.From)
@@ -310,7 +310,7 @@ func detectStraggler(e *stageEvidence) finding {
 
 func detectTooFewBatches(e *stageEvidence) finding {
 	divisible := e.longestBatch.To-e.longestBatch.From > 1 && e.longestBatch.WorkTime >= longBatchDuration
-	if !e.hasFixedBatchSize() || !divisible || !e.longestBatchIdlesSlots() {
+	if !e.hasFixedBatchSize() || !divisible || !e.didLongestBatchLeaveSlotsIdle() {
 		return finding{}
 	}
 	return finding{
@@ -321,7 +321,7 @@ func detectTooFewBatches(e *stageEvidence) finding {
 }
 
 func detectSmallBatches(e *stageEvidence) finding {
-	if e.doneTotals.batches < minStartsForOverhead || e.doneTotals.meanBatchTime() >= shortWorkDuration {
+	if e.finishedBatchTotals.batches < minStartsForOverhead || e.finishedBatchTotals.meanBatchTime() >= shortWorkDuration {
 		return finding{}
 	}
 
@@ -337,23 +337,23 @@ func detectSmallBatches(e *stageEvidence) finding {
 		return finding{}
 	}
 
-	meanTime := e.doneTotals.meanBatchTime().Round(100 * time.Microsecond)
+	meanTime := e.finishedBatchTotals.meanBatchTime().Round(100 * time.Microsecond)
 	return finding{
 		timeLost: e.activeTime / 2,
-		text:     fmt.Sprintf("%d batches took only %v each, so much of the time went into starting them.", e.doneTotals.batches, meanTime),
+		text:     fmt.Sprintf("%d batches took only %v each, so much of the time went into starting them.", e.finishedBatchTotals.batches, meanTime),
 		advice:   advice,
 	}
 }
 
 func detectSmallFiles(e *stageEvidence) finding {
-	if !e.readsFiles() || e.stagePlan.Calls != nil || e.doneTotals.batches == 0 {
+	if !e.readsFiles() || e.stagePlan.Calls != nil || e.finishedBatchTotals.batches == 0 {
 		return finding{}
 	}
 
 	width := e.Layout.PositionCount()
 	files := int64(e.Layout.CountFragmentsEndingIn(0, width))
 	meanBytes := e.Layout.EstimateBytes(0, width) / files
-	secondsEach := float64(width) / float64(files) / e.doneTotals.positionsPerSecond()
+	secondsEach := float64(width) / float64(files) / e.finishedBatchTotals.positionsPerSecond()
 	if files < minStartsForOverhead || meanBytes >= smallFileBytes || secondsEach >= shortWorkDuration.Seconds() {
 		return finding{}
 	}
@@ -412,7 +412,7 @@ func detectLaggingWatermark(e *stageEvidence) finding {
 	return finding{
 		timeLost: gap,
 		text: fmt.Sprintf("Windows wait for %s, whose records are %v behind the newest.",
-			trimForSentence(e.StreamStatus.HeldBackBy), placement.RoundForDisplay(gap)),
+			trimForUseInMessage(e.StreamStatus.HeldBackBy), placement.RoundForDisplay(gap)),
 		advice: "Check its writer and that machine's clock; --idle limits the wait for a silent input.",
 	}
 }

@@ -18,13 +18,13 @@ import (
 type stageEvidence struct {
 	StageMetrics
 	LiveStatus
-	stagePlan    *workpb.StagePlan // nil unless the stage processes records
-	otherBatches batchTotals       // the sum over all finished batches except the longest batch
+	stagePlan                 *workpb.StagePlan // nil unless the stage processes records
+	totalsWithoutLongestBatch batchTotals       // the sum over all finished batches except the longest batch
 }
 
 func newStageEvidence(s StageMetrics, live LiveStatus) *stageEvidence {
 	s.SetWaitState(live.Now, NotWaiting, 0) // brings the totals of this copy up to date
-	e := &stageEvidence{StageMetrics: s, LiveStatus: live, otherBatches: s.doneTotals}
+	e := &stageEvidence{StageMetrics: s, LiveStatus: live, totalsWithoutLongestBatch: s.finishedBatchTotals}
 	if s.StageNumber > 0 {
 		e.stagePlan = s.Plan.Stages[s.StageNumber-1]
 	}
@@ -32,7 +32,7 @@ func newStageEvidence(s StageMetrics, live LiveStatus) *stageEvidence {
 	if live.OldestRunningBatch.WorkTime >= s.longestBatch.WorkTime {
 		e.longestBatch = live.OldestRunningBatch
 	} else {
-		e.otherBatches = s.doneTotals.minus(s.longestBatch.workTotals())
+		e.totalsWithoutLongestBatch = s.finishedBatchTotals.minus(s.longestBatch.workTimeTotals())
 	}
 	return e
 }
@@ -48,8 +48,8 @@ func (e *stageEvidence) timeLostToLongestBatch() time.Duration {
 	return min(e.timeLostByReason[WaitForLastBatches], e.longestBatch.WorkTime)
 }
 
-// longestBatchIdlesSlots reports whether many slots were idle while they waited for the longest batch.
-func (e *stageEvidence) longestBatchIdlesSlots() bool {
+// didLongestBatchLeaveSlotsIdle reports whether many slots were idle while they waited for the longest batch.
+func (e *stageEvidence) didLongestBatchLeaveSlotsIdle() bool {
 	return durationShare(e.timeLostToLongestBatch(), e.activeTime) > idleShareThreshold
 }
 
@@ -83,16 +83,16 @@ func (e *stageEvidence) displayFileName(s *workpb.Split) string {
 		return fmt.Sprintf("number %d", s.Fragment+1)
 	}
 	name, _, _ := strings.Cut(cmp.Or(f.Name, f.Path), "?") // drop a URL's query, which may be secret
-	return trimForSentence(path.Base(name))
+	return trimForUseInMessage(path.Base(name))
 }
 
 func (e *stageEvidence) stageLabel() string {
-	return trimForSentence(model.StageLabel(e.Plan, e.StageNumber))
+	return trimForUseInMessage(model.StageLabel(e.Plan, e.StageNumber))
 }
 
-// trimForSentence prepares external text, such as an error or a record, for use in a sentence. It doesn't shorten
+// trimForUseInMessage prepares external text, such as an error or a record, for use in a sentence. It doesn't shorten
 // errors and records: secrets in them are masked later, and masking would miss a secret that was cut in half.
-func trimForSentence(text string) string {
+func trimForUseInMessage(text string) string {
 	return protocol.Clip(strings.TrimRight(text, ".\n"), protocol.MaxProgressBytes)
 }
 

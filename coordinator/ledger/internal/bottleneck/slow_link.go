@@ -12,14 +12,14 @@ import (
 )
 
 // Workers report how long each attempt has waited for the network, and for which kind of link. If that is most of a
-// stage's time, detectSlowLink names the most specific cause that the evidence supports: the link of one worker, the
+// stage's time, detectSlowNetworkLink names the most specific cause that the evidence supports: the link of one worker, the
 // link of one host in a shuffle, or else the kind of link for which the attempts have waited longest.
 
 // slowLinkKind is the kind of finding that blames a slow network link.
 const slowLinkKind = "link"
 
-// linkDescriptions has, for each kind of network link, a description and the advice to give if that link is slow.
-var linkDescriptions = [...]struct{ name, advice string }{
+// networkLinkDescriptions has, for each kind of network link, a description and the advice to give if that link is slow.
+var networkLinkDescriptions = [...]struct{ name, advice string }{
 	workpb.Link_LINK_COORDINATOR: {"the link to the coordinator, which carries their outputs and uploaded files",
 		"Give the coordinator a bucket as --store that the workers can reach, and put large input there instead of uploading it. " +
 			"Outputs of programs and functions always use this link. " +
@@ -40,21 +40,21 @@ var linkDescriptions = [...]struct{ name, advice string }{
 // than they have. Their advice would be misleading in that case.
 var kindsHiddenBySlowLink = []string{"no_slot", "retries", "concurrency", "slow_worker", "straggler"}
 
-// LinkWaitTimes is the total time that attempts have waited for each kind of link.
-type LinkWaitTimes [len(linkDescriptions)]time.Duration
+// NetworkWaitTimes is the total time that attempts have waited for each kind of link.
+type NetworkWaitTimes [len(networkLinkDescriptions)]time.Duration
 
 // Add adds the time that one attempt has waited for a link. It ignores a nil argument and an unknown kind of link.
-func (t *LinkWaitTimes) Add(wait *workpb.LinkWait) {
+func (t *NetworkWaitTimes) Add(wait *workpb.NetworkWait) {
 	if link := int(wait.GetLink()); link > 0 && link < len(t) {
 		t[link] += wait.GetTime().AsDuration()
 	}
 }
 
-func detectSlowLink(e *stageEvidence) finding {
-	var times LinkWaitTimes
+func detectSlowNetworkLink(e *stageEvidence) finding {
+	var times NetworkWaitTimes
 	var all time.Duration
 	for link := range times {
-		times[link] = e.linkWaits[link] + e.RunningLinkWaits[link]
+		times[link] = e.networkWaits[link] + e.RunningNetworkWaits[link]
 		all += times[link]
 	}
 	waited := durationShare(all, e.attemptTime+e.RunningBatchTime)
@@ -63,7 +63,7 @@ func detectSlowLink(e *stageEvidence) finding {
 	}
 	timeLost := scaleDuration(e.activeTime, waited)
 
-	if worker, relativeSpeed, ok := e.workerWithSlowLink(); ok {
+	if worker, relativeSpeed, ok := e.workerWithSlowNetwork(); ok {
 		return finding{
 			timeLost: timeLost,
 			text: fmt.Sprintf("The network is the limit: the link to worker %s took %.0f times as long as the others for the same work.",
@@ -73,8 +73,8 @@ func detectSlowLink(e *stageEvidence) finding {
 	}
 
 	link := workpb.Link(slices.Index(times[:], slices.Max(times[:])))
-	worst := linkDescriptions[link]
-	if host := e.hostWithSlowLink(); link == workpb.Link_LINK_WORKER && host != "" {
+	worst := networkLinkDescriptions[link]
+	if host := e.hostWithSlowNetwork(); link == workpb.Link_LINK_WORKER && host != "" {
 		worst.name = "the link of host " + host
 		worst.advice = "Check that machine's network, or leave it out: `millrace workers drain` stops its workers."
 	}
@@ -90,9 +90,9 @@ func detectSlowLink(e *stageEvidence) finding {
 // normal.
 const slowHostWaitShare, slowHostWaitRatio = 2.0 / 3, 1.5
 
-// hostWithSlowLink returns the host whose link limits the exchange between workers, or "" if there is none.
-func (e *stageEvidence) hostWithSlowLink() string {
-	waits := e.fetchWaitByHost
+// hostWithSlowNetwork returns the host whose link limits the exchange between workers, or "" if there is none.
+func (e *stageEvidence) hostWithSlowNetwork() string {
+	waits := e.shuffleFetchWaitByHost
 	hosts := slices.SortedFunc(maps.Keys(waits), func(a, b string) int { return cmp.Compare(waits[b], waits[a]) })
 	if len(hosts) < 2 {
 		return ""
@@ -110,23 +110,23 @@ func (e *stageEvidence) hostWithSlowLink() string {
 // times the speed of the other workers.
 const slowLinkWaitShare, slowLinkSpeedRatio = 0.5, 0.2
 
-// workerWithSlowLink returns the worker whose own network link is the bottleneck, if any, and its speed relative to the
+// workerWithSlowNetwork returns the worker whose own network link is the bottleneck, if any, and its speed relative to the
 // other workers. A slow link that all workers share doesn't count, because it slows them all equally.
-func (e *stageEvidence) workerWithSlowLink() (worker model.WorkerID, relativeSpeed float64, ok bool) {
+func (e *stageEvidence) workerWithSlowNetwork() (worker model.WorkerID, relativeSpeed float64, ok bool) {
 	// Partitions differ in size, so the workers' speeds can't be compared in such a stage.
-	if !model.HasRecordPositions(e.stagePlan) {
+	if !model.PositionsIdentifyRecords(e.stagePlan) {
 		return "", 0, false
 	}
 
 	byWorker := map[model.WorkerID]batchTotals{}
 	var all batchTotals
 	for id, w := range e.totalsByWorker {
-		byWorker[id] = w.linkWaits
-		all = all.plus(w.linkWaits)
+		byWorker[id] = w.networkWaitTotals
+		all = all.plus(w.networkWaitTotals)
 	}
-	for _, b := range e.BatchesDelayedByLinks {
-		byWorker[b.Worker] = byWorker[b.Worker].plus(b.linkWaitTotals())
-		all = all.plus(b.linkWaitTotals())
+	for _, b := range e.BatchesDelayedByNetwork {
+		byWorker[b.Worker] = byWorker[b.Worker].plus(b.networkWaitTotals())
+		all = all.plus(b.networkWaitTotals())
 	}
 
 	// Map order doesn't affect the result, because only one worker can have more than half of the time.

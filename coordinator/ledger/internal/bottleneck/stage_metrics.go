@@ -36,23 +36,23 @@ type StageMetrics struct {
 	Limits         *pb.StepLimits
 	AvailableSlots int // the number of batches that could run at once
 
-	waitReason       WaitReason
-	runningBatches   int
-	stateChangedAt   model.Time // when waitReason and runningBatches last changed
-	timeLostByReason [numWaitReasons]time.Duration
-	activeTime       time.Duration // how long at least one batch was running
+	waitReason         WaitReason
+	runningBatches     int
+	waitStateChangedAt model.Time // when waitReason and runningBatches last changed
+	timeLostByReason   [numWaitReasons]time.Duration
+	activeTime         time.Duration // how long at least one batch was running
 
-	doneTotals     batchTotals
-	totalsByWorker map[model.WorkerID]*workerTotals
-	longestBatch   BatchSample
+	finishedBatchTotals batchTotals
+	totalsByWorker      map[model.WorkerID]*workerTotals
+	longestBatch        BatchSample
 
-	attemptTime   time.Duration // the total time of all attempts
-	rateLimitWait time.Duration // the part of attemptTime spent waiting for a rate limit
-	retryTime     time.Duration // the part of attemptTime spent on failures and retries
-	linkWaits     LinkWaitTimes // the part of attemptTime spent waiting for network links
+	attemptTime   time.Duration    // the total time of all attempts
+	rateLimitWait time.Duration    // the part of attemptTime spent waiting for a rate limit
+	retryTime     time.Duration    // the part of attemptTime spent on failures and retries
+	networkWaits  NetworkWaitTimes // the part of attemptTime spent waiting for network links
 
-	shuffleFetchWait time.Duration            // how long successful batches have waited for other workers' outputs
-	fetchWaitByHost  map[string]time.Duration // the part of it in which each host was the reader or the shuffle server
+	shuffleFetchWait       time.Duration            // how long successful batches have waited for other workers' outputs
+	shuffleFetchWaitByHost map[string]time.Duration // the part of it in which each host was the reader or the shuffle server
 
 	diskFullTime      time.Duration // the part of attemptTime spent in attempts that hit a full disk
 	lastDiskFullError string        // the error of the last attempt that hit a full disk
@@ -60,18 +60,18 @@ type StageMetrics struct {
 
 // BatchSample is a running or a successful attempt.
 type BatchSample struct {
-	Number    uint32
-	Worker    model.WorkerID
-	From, To  model.Position
-	Slots     int
-	Records   int64
-	WorkTime  time.Duration // excludes the time spent waiting for a network link
-	LinkWait  time.Duration
-	IsRunning bool
+	Number          uint32
+	Worker          model.WorkerID
+	From, To        model.Position
+	Slots           int
+	Records         int64
+	WorkTime        time.Duration // excludes the time spent waiting for a network link
+	NetworkWaitTime time.Duration
+	IsRunning       bool
 	// InputName is the name of the batch's input, if the worker has reported it.
 	InputName string
-	// SlowRecord names the record that a slow call is processing. It is empty if no call is slow.
-	SlowRecord string
+	// SlowCallRecordName names the record that a slow call is processing. It is empty if no call is slow.
+	SlowCallRecordName string
 }
 
 // batchTotals is a sum over successful batches.
@@ -80,12 +80,12 @@ type batchTotals struct {
 	elapsed                     time.Duration
 }
 
-func (b BatchSample) workTotals() batchTotals {
+func (b BatchSample) workTimeTotals() batchTotals {
 	return batchTotals{batches: 1, positions: int64(b.To - b.From), records: b.Records, elapsed: b.WorkTime}
 }
 
-func (b BatchSample) linkWaitTotals() batchTotals {
-	return batchTotals{batches: 1, positions: int64(b.To - b.From), records: b.Records, elapsed: b.LinkWait}
+func (b BatchSample) networkWaitTotals() batchTotals {
+	return batchTotals{batches: 1, positions: int64(b.To - b.From), records: b.Records, elapsed: b.NetworkWaitTime}
 }
 
 func (t batchTotals) plus(u batchTotals) batchTotals {
@@ -113,13 +113,13 @@ func (t batchTotals) meanBatchTime() time.Duration {
 // doesn't make the worker look slow.
 type workerTotals struct {
 	longestBatch, otherBatches batchTotals
-	linkWaits                  batchTotals // all batches, counting only their time on network links
+	networkWaitTotals          batchTotals // all batches, counting only their time on network links
 }
 
 // SetWaitState records a change in the stage's state. From now on, the stage waits for the given reason, and has the
 // given number of running batches.
 func (s *StageMetrics) SetWaitState(now model.Time, wait WaitReason, running int) {
-	elapsed := now.Sub(s.stateChangedAt)
+	elapsed := now.Sub(s.waitStateChangedAt)
 	if s.runningBatches > 0 {
 		s.activeTime += elapsed
 	}
@@ -131,7 +131,7 @@ func (s *StageMetrics) SetWaitState(now model.Time, wait WaitReason, running int
 	}
 	s.timeLostByReason[s.waitReason] += elapsed
 
-	s.stateChangedAt = now
+	s.waitStateChangedAt = now
 	s.waitReason = wait
 	s.runningBatches = running
 }
@@ -141,20 +141,20 @@ func (s *StageMetrics) SetWaitState(now model.Time, wait WaitReason, running int
 func (s *StageMetrics) RecordOutcomeTimes(o *workpb.Outcome) {
 	s.attemptTime += o.Elapsed.AsDuration()
 	s.rateLimitWait += o.RateWait.AsDuration()
-	s.linkWaits.Add(o.LinkWait)
+	s.networkWaits.Add(o.NetworkWait)
 	s.retryTime += o.RetryTime.AsDuration()
 }
 
 // RecordShuffleFetch adds the time that a successful batch has waited for the outputs of other workers. The arguments
 // are the hosts of the batch, and of the shuffle server that it has waited for longest.
-func (s *StageMetrics) RecordShuffleFetch(reader, shuffleServer string, wait *workpb.LinkWait) {
-	if s.fetchWaitByHost == nil {
-		s.fetchWaitByHost = map[string]time.Duration{}
+func (s *StageMetrics) RecordShuffleFetch(reader, shuffleServer string, wait *workpb.NetworkWait) {
+	if s.shuffleFetchWaitByHost == nil {
+		s.shuffleFetchWaitByHost = map[string]time.Duration{}
 	}
 	s.shuffleFetchWait += wait.GetTime().AsDuration()
-	s.fetchWaitByHost[reader] += wait.GetTime().AsDuration()
+	s.shuffleFetchWaitByHost[reader] += wait.GetTime().AsDuration()
 	if shuffleServer != reader {
-		s.fetchWaitByHost[shuffleServer] += wait.GetShuffleServerTime().AsDuration()
+		s.shuffleFetchWaitByHost[shuffleServer] += wait.GetShuffleServerTime().AsDuration()
 	}
 }
 
@@ -173,8 +173,8 @@ func (s *StageMetrics) RecordDiskFull(took time.Duration, reason string) {
 
 // RecordFinishedBatch adds a successful batch.
 func (s *StageMetrics) RecordFinishedBatch(b BatchSample) {
-	batch := b.workTotals()
-	s.doneTotals = s.doneTotals.plus(batch)
+	batch := b.workTimeTotals()
+	s.finishedBatchTotals = s.finishedBatchTotals.plus(batch)
 	if b.WorkTime > s.longestBatch.WorkTime {
 		s.longestBatch = b
 	}
@@ -188,7 +188,7 @@ func (s *StageMetrics) RecordFinishedBatch(b BatchSample) {
 		s.totalsByWorker[b.Worker] = worker
 	}
 
-	worker.linkWaits = worker.linkWaits.plus(b.linkWaitTotals())
+	worker.networkWaitTotals = worker.networkWaitTotals.plus(b.networkWaitTotals())
 	if batch.elapsed > worker.longestBatch.elapsed {
 		worker.otherBatches = worker.otherBatches.plus(worker.longestBatch)
 		worker.longestBatch = batch

@@ -25,41 +25,41 @@ type FailedBatch struct {
 	IsSharedDiskFull    bool // the batch found the store's or the output's disk full
 
 	// The batch's history.
-	AttemptsExhausted    bool // its attempts are spent, or another attempt would fail for certain
-	CannotStartAgain     bool // it may not start again
-	CallRetriesExhausted bool // it is one record whose calls have used up their retries
-	IsPartOfFailedBatch  bool // it was split from a failed batch
-	IsIsolated           bool // it runs alone on a worker
-	HasAllSlots          bool // it already runs with all of a worker's memory
-	LostTooOften         bool // it has reached the limit on lost workers
-	OtherBatchSucceeded  bool // another batch has succeeded since its first failure
+	AttemptsExhausted       bool // its attempts are spent, or another attempt would fail for certain
+	CannotStartAgain        bool // it may not start again
+	CallRetriesExhausted    bool // it is one record whose calls have used up their retries
+	WasSplitFromFailedBatch bool // it was split from a failed batch
+	RunsAloneOnWorker       bool // it runs alone on a worker
+	HasAllWorkerSlots       bool // it already runs with all of a worker's memory
+	ReachedWorkerLossLimit  bool // it has reached the limit on lost workers
+	OtherBatchSucceeded     bool // another batch has succeeded since its first failure
 
-	// HasLargerWorker means that the batch has run out of a whole worker's memory, and a clearly larger worker could
+	// HasWorkerWithMoreMemory means that the batch has run out of a whole worker's memory, and a clearly larger worker could
 	// run it.
-	HasLargerWorker bool
+	HasWorkerWithMoreMemory bool
 
 	// The batch's contents.
-	ProcessesInput       bool // it processes input, as opposed to planning, merging or searching for a bad record
-	CanDeadLetter        bool // its records can be dead-lettered
-	IsSingleItem         bool // it is the input of one invocation or one call
-	CallsPerRecord       bool // it calls the user's code for each record
-	CanBisect            bool // it may be bisected
-	FoundNoSplitPoint    bool // a worker has found no place to split it
-	HasInternalBounds    bool // the user has not chosen its bounds and cannot see them
-	HasSeveralPartitions bool // it is a range of several partitions
-	FailedInPreviousRun  bool // it also failed in the previous incremental run
-	InputChanged         bool // its input has changed, and the next incremental run can process it
-	MayBeBeyondLimit     bool // the job may reach its LIMIT without it
+	IsProcessingBatch        bool // it processes input, as opposed to planning, merging or searching for a bad record
+	CanDeadLetter            bool // its records can be dead-lettered
+	IsSingleItem             bool // it is the input of one invocation or one call
+	CallsUserCodePerRecord   bool // it calls the user's code for each record
+	CanBisect                bool // it may be bisected
+	FoundNoSplitPoint        bool // a worker has found no place to split it
+	BoundariesHiddenFromUser bool // the user has not chosen its bounds and cannot see them
+	HasSeveralPartitions     bool // it is a range of several partitions
+	FailedInPreviousRun      bool // it also failed in the previous incremental run
+	InputChanged             bool // its input has changed, and the next incremental run can process it
+	MayBeBeyondQueryLimit    bool // the job may reach its LIMIT without it
 
 	// The stage and the job.
-	IsStream             bool // the stage is a stream
-	IsMovingFiles        bool // the job is moving its output into place
-	StageHasSuccess      bool // the stage has a finished batch
-	AllCallsFail         bool // no call of the stage has succeeded, and none is expected to
-	OtherBatchesRunning  bool // other batches are running, or will run when the job is resumed
-	RetryBudgetExhausted bool // the job has used up its retry budget
-	AllowsBadRecords     bool // the job has a limit on bad records
-	FitsBadRecordLimit   bool // that limit allows this batch, or does not count it
+	IsStream                bool // the stage is a stream
+	IsCommittingOutputFiles bool // the job is moving its output into place
+	StageHasFinishedBatch   bool // the stage has a finished batch
+	AllCallsFail            bool // no call of the stage has succeeded, and none is expected to
+	OtherBatchesRunning     bool // other batches are running, or will run when the job is resumed
+	RetryBudgetExhausted    bool // the job has used up its retry budget
+	AllowsBadRecords        bool // the job has a limit on bad records
+	FitsBadRecordLimit      bool // that limit allows this batch, or does not count it
 }
 
 // Action is what the ledger must do with the batch.
@@ -70,7 +70,7 @@ const (
 	Retry                    Action = iota // lease it again immediately
 	RetryWithAllSlots                      // lease it again with all slots, and therefore all memory, of a worker
 	RetryAfterBackoff                      // lease it again after a pause
-	DecideAgainLater                       // call DecideAfterLastStart again after a pause
+	DecideAgainLater                       // call DecideWhenRerunForbidden again after a pause
 	AwaitDiskSpace                         // pause the stage until the disk has room
 	Bisect                                 // let a worker find a place to split it
 	SplitInHalf                            // split it in the middle
@@ -78,7 +78,7 @@ const (
 	LeaveToNextRun                         // dead-letter it without reading it
 	AwaitDiagnosis                         // wait until another batch's success rules out an outage
 	ParkUntilNeeded                        // wait until the LIMIT turns out to need it
-	FailItem                               // treat its losses as a failed call, and call DecideAfterLastCall
+	FailItem                               // treat its losses as a failed call, and call DecideAfterFinalCallFailure
 	FailJobAfterOtherBatches               // fail the job once the stage's other batches have finished
 	FailJob                                // fail the job now
 )
@@ -114,24 +114,24 @@ func (b FailedBatch) DecideAfterFailure(class model.OutcomeClass) Verdict {
 	policy := PolicyByClass[class]
 	canBisect := policy.MayBisect && !b.IsInvocationFailure && b.CanBisect
 	// If the user chose the batch's bounds or can see them, the batch uses up its attempts before it is bisected.
-	isBisectDue := b.HasInternalBounds || b.IsPartOfFailedBatch || b.AttemptsExhausted
+	isBisectDue := b.BoundariesHiddenFromUser || b.WasSplitFromFailedBatch || b.AttemptsExhausted
 
 	switch {
 	case policy.FailsJob:
-		return b.failJobOrPark(CausePermanentError)
-	case b.ProcessesInput && b.InputChanged:
+		return b.failJobIfBatchIsNeeded(CausePermanentError)
+	case b.IsProcessingBatch && b.InputChanged:
 		return Verdict{Action: LeaveToNextRun}
 	case class == model.ClassDiskFull && b.CannotStartAgain:
-		return b.failJobOrPark(CauseDiskFull)
+		return b.failJobIfBatchIsNeeded(CauseDiskFull)
 	case class == model.ClassDiskFull && b.IsSharedDiskFull:
 		return Verdict{Action: AwaitDiskSpace}
-	case policy.UsesAttempt && b.RetryBudgetExhausted:
-		return b.failJobOrPark(CauseRetryBudgetExhausted)
+	case policy.CountsAgainstRetryLimit && b.RetryBudgetExhausted:
+		return b.failJobIfBatchIsNeeded(CauseRetryBudgetExhausted)
 	// An outage is not caused by a bad record, so fail the job instead of dead-lettering records.
 	case class == model.ClassUnavailable && (b.CannotStartAgain || b.AttemptsExhausted):
-		return b.failJobOrPark(CauseAttemptsExhausted)
+		return b.failJobIfBatchIsNeeded(CauseAttemptsExhausted)
 	case b.CannotStartAgain:
-		return b.DecideAfterLastStart()
+		return b.DecideWhenRerunForbidden()
 	case class == model.ClassExpired:
 		return b.decideAfterWorkerLoss()
 	case class == model.ClassKilledMemory && b.HasSeveralPartitions:
@@ -139,7 +139,7 @@ func (b FailedBatch) DecideAfterFailure(class model.OutcomeClass) Verdict {
 	case canBisect && isBisectDue:
 		return Verdict{Action: Bisect}
 	default:
-		return b.decideRetry(policy.UsesAttempt)
+		return b.decideRetry(policy.CountsAgainstRetryLimit)
 	}
 }
 
@@ -151,10 +151,10 @@ func (b FailedBatch) DecideAfterFailedBisect() Verdict {
 // decideRetry decides how to retry a batch as a whole. usesAttempt specifies whether the failure counts as an attempt.
 func (b FailedBatch) decideRetry(usesAttempt bool) (v Verdict) {
 	switch {
-	case b.LastErrorClass == model.ClassKilledMemory && !b.HasAllSlots:
+	case b.LastErrorClass == model.ClassKilledMemory && !b.HasAllWorkerSlots:
 		v.Action = RetryWithAllSlots
 	// The larger worker gets its attempt even if splitting the batch has used up the retries.
-	case !usesAttempt, b.LastErrorClass == model.ClassKilledMemory && b.HasLargerWorker:
+	case !usesAttempt, b.LastErrorClass == model.ClassKilledMemory && b.HasWorkerWithMoreMemory:
 		v.Action = Retry
 	case b.AttemptsExhausted:
 		v = b.decideWithoutAttemptsLeft()
@@ -168,52 +168,52 @@ func (b FailedBatch) decideRetry(usesAttempt bool) (v Verdict) {
 // decideAfterWorkerLoss decides about a batch that was lost with its worker. That costs no attempt, but the batch may
 // be the cause.
 func (b FailedBatch) decideAfterWorkerLoss() Verdict {
-	hasSeveralCalls := b.CallsPerRecord && !b.IsSingleItem
+	hasSeveralCalls := b.CallsUserCodePerRecord && !b.IsSingleItem
 
 	switch {
 	// Search at once for the call that kills workers. The parts inherit the losses, so that costs few more workers.
-	case hasSeveralCalls && b.CanBisect && b.IsIsolated:
+	case hasSeveralCalls && b.CanBisect && b.RunsAloneOnWorker:
 		return Verdict{Action: Bisect}
-	case !b.LostTooOften || b.IsMovingFiles:
+	case !b.ReachedWorkerLossLimit || b.IsCommittingOutputFiles:
 		return b.decideRetry(false /* usesAttempt */)
 	case b.IsSingleItem:
 		return Verdict{Action: FailItem}
-	case b.ProcessesInput && !b.IsStream:
+	case b.IsProcessingBatch && !b.IsStream:
 		return Verdict{Action: FailJobAfterOtherBatches}
 	}
-	return b.failJobOrPark(CauseTooManyWorkersLost)
+	return b.failJobIfBatchIsNeeded(CauseTooManyWorkersLost)
 }
 
-// DecideAfterLastStart decides about a batch that may not start again. If its only attempt was interrupted, the job
+// DecideWhenRerunForbidden decides about a batch that may not start again. If its only attempt was interrupted, the job
 // fails only after its other batches have finished. Failing at once would interrupt those batches too.
-func (b FailedBatch) DecideAfterLastStart() Verdict {
+func (b FailedBatch) DecideWhenRerunForbidden() Verdict {
 	switch interrupted := b.LastErrorClass == model.ClassExpired; {
 	case b.CallRetriesExhausted:
-		return b.DecideAfterLastCall()
-	case b.LostTooOften:
+		return b.DecideAfterFinalCallFailure()
+	case b.ReachedWorkerLossLimit:
 		return Verdict{Action: FailJobAfterOtherBatches}
 	case interrupted && b.OtherBatchesRunning:
 		return Verdict{Action: DecideAgainLater}
 	case interrupted:
-		return b.failJobOrPark(CauseOnlyAttemptInterrupted)
-	case !b.AllowsBadRecords || !PolicyByClass[b.LastErrorClass].UsesAttempt:
-		return b.failJobOrPark(CauseAttemptsExhausted)
+		return b.failJobIfBatchIsNeeded(CauseOnlyAttemptInterrupted)
+	case !b.AllowsBadRecords || !PolicyByClass[b.LastErrorClass].CountsAgainstRetryLimit:
+		return b.failJobIfBatchIsNeeded(CauseAttemptsExhausted)
 	case b.CanBisect:
 		return Verdict{Action: Bisect}
 	}
 	return b.decideWithoutAttemptsLeft()
 }
 
-// DecideAfterLastCall decides about a failed record that will not be tried again.
-func (b FailedBatch) DecideAfterLastCall() (v Verdict) {
+// DecideAfterFinalCallFailure decides about a failed record that will not be tried again.
+func (b FailedBatch) DecideAfterFinalCallFailure() (v Verdict) {
 	switch {
 	case b.RetryBudgetExhausted:
-		v = b.failJobOrPark(CauseRetryBudgetExhausted)
+		v = b.failJobIfBatchIsNeeded(CauseRetryBudgetExhausted)
 	case b.IsInvocationFailure:
 		v = b.DecideForBadData()
 		v.IsFinalInvocationFailure = true
 	case b.AllowsBadRecords && !b.FailedInPreviousRun && b.AllCallsFail:
-		v = b.failJobOrPark(CauseNoCallSucceeded)
+		v = b.failJobIfBatchIsNeeded(CauseNoCallSucceeded)
 	default:
 		v = b.DecideForBadData()
 	}
@@ -226,8 +226,8 @@ func (b FailedBatch) DecideAfterLastCall() (v Verdict) {
 func (b FailedBatch) decideWithoutAttemptsLeft() Verdict {
 	switch {
 	case !b.CanDeadLetter:
-		return b.failJobOrPark(CauseAttemptsExhausted)
-	case PolicyByClass[b.LastErrorClass].IsDeterministic && b.StageHasSuccess, b.OtherBatchSucceeded:
+		return b.failJobIfBatchIsNeeded(CauseAttemptsExhausted)
+	case PolicyByClass[b.LastErrorClass].IsDeterministic && b.StageHasFinishedBatch, b.OtherBatchSucceeded:
 		return b.DecideForBadData()
 	}
 	return Verdict{Action: AwaitDiagnosis}
@@ -236,19 +236,19 @@ func (b FailedBatch) decideWithoutAttemptsLeft() Verdict {
 // DecideForBadData decides about a batch whose data is known to be bad.
 func (b FailedBatch) DecideForBadData() Verdict {
 	switch {
-	case b.MayBeBeyondLimit:
+	case b.MayBeBeyondQueryLimit:
 		return Verdict{Action: ParkUntilNeeded}
 	case b.FitsBadRecordLimit:
 		return Verdict{Action: DeadLetter}
 	case b.FoundNoSplitPoint:
-		return b.failJobOrPark(CauseTooManyBadRecords)
+		return b.failJobIfBatchIsNeeded(CauseTooManyBadRecords)
 	}
-	return b.failJobOrPark(CauseAttemptsExhausted)
+	return b.failJobIfBatchIsNeeded(CauseAttemptsExhausted)
 }
 
-// failJobOrPark fails the job, unless it may reach its LIMIT without the batch.
-func (b FailedBatch) failJobOrPark(cause JobFailureCause) Verdict {
-	if b.MayBeBeyondLimit {
+// failJobIfBatchIsNeeded fails the job, unless it may reach its LIMIT without the batch.
+func (b FailedBatch) failJobIfBatchIsNeeded(cause JobFailureCause) Verdict {
+	if b.MayBeBeyondQueryLimit {
 		return Verdict{Action: ParkUntilNeeded}
 	}
 	return Verdict{Action: FailJob, Cause: cause}

@@ -29,7 +29,7 @@ func TestVerdict_InvariantsHoldForRandomBatches(t *testing.T) {
 			t.Fatalf("a batch that may not start again is retried: %+v", c)
 		case isOutsideCause && action == DeadLetter:
 			t.Fatalf("records are dead-lettered for an outside cause: %+v", c)
-		case c.MayBeBeyondLimit && action == FailJob:
+		case c.MayBeBeyondQueryLimit && action == FailJob:
 			t.Fatalf("a job fails for a batch that it may not need: %+v", c)
 		}
 	}

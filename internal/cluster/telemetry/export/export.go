@@ -39,13 +39,13 @@ const (
 // Server serves metrics and profiles.
 type Server struct {
 	addresses                         telemetry.ListenAddresses
-	log                               *slog.Logger
+	logger                            *slog.Logger
 	metricsListener, profilesListener net.Listener // nil if disabled
 }
 
 // Listen binds the addresses, which must have passed their Check.
 func Listen(a telemetry.ListenAddresses, log *slog.Logger) (*Server, error) {
-	s := &Server{addresses: a, log: log}
+	s := &Server{addresses: a, logger: log}
 	var errMetrics, errProfiles error
 	s.metricsListener, errMetrics = listenIfEnabled("--metrics", a.Metrics)
 	s.profilesListener, errProfiles = listenIfEnabled("--pprof", a.Profiles)
@@ -92,11 +92,11 @@ func listenerAddress(l net.Listener) string {
 
 // Run serves the metrics and profiles until ctx ends. Call it only once. The reloader holds the process's
 // certificate, and is nil without TLS.
-func (s *Server) Run(ctx context.Context, reloader *identity.Reloader, metrics ...prometheus.Collector) error {
+func (s *Server) Run(ctx context.Context, reloader *identity.CertReloader, metrics ...prometheus.Collector) error {
 	// Find out whether the addresses passed their Check only because of --insecure.
 	hasTLS := reloader != nil
 	if err := s.addresses.Check(hasTLS, false /* insecure */); err != nil {
-		s.log.Warn("metrics or profiles are served without authentication (--insecure)", "metrics", s.MetricsAddr(), "pprof", s.ProfilesAddr())
+		s.logger.Warn("metrics or profiles are served without authentication (--insecure)", "metrics", s.MetricsAddr(), "pprof", s.ProfilesAddr())
 	}
 
 	var serving errgroup.Group
@@ -112,8 +112,8 @@ func (s *Server) Run(ctx context.Context, reloader *identity.Reloader, metrics .
 }
 
 // serve serves HTTPS with the certificate that reloader holds, or plain HTTP if reloader is nil.
-func (s *Server) serve(ctx context.Context, listener net.Listener, reloader *identity.Reloader, handler http.Handler) error {
-	limited := connlimit.Listen(listener, maxPendingHandshakes, maxConcurrentRequests, s.log)
+func (s *Server) serve(ctx context.Context, listener net.Listener, reloader *identity.CertReloader, handler http.Handler) error {
+	limited := connlimit.Listen(listener, maxPendingHandshakes, maxConcurrentRequests, s.logger)
 	listener = limited
 	if reloader != nil {
 		listener = tls.NewListener(listener, reloader.ServerTLSConfig())
@@ -126,7 +126,7 @@ func (s *Server) serve(ctx context.Context, listener net.Listener, reloader *ide
 		IdleTimeout:    idleTimeout,
 		MaxHeaderBytes: maxHeaderBytes,
 		// Log at debug level, because most of these errors are failed handshakes.
-		ErrorLog: slog.NewLogLogger(s.log.Handler(), slog.LevelDebug),
+		ErrorLog: slog.NewLogLogger(s.logger.Handler(), slog.LevelDebug),
 		ConnState: func(c net.Conn, state http.ConnState) {
 			switch state {
 			case http.StateActive:
@@ -149,7 +149,7 @@ func (s *Server) serve(ctx context.Context, listener net.Listener, reloader *ide
 }
 
 // metricsHandler serves the given metrics and the standard metrics of a process.
-func (s *Server) metricsHandler(reloader *identity.Reloader, extraCollectors []prometheus.Collector) http.Handler {
+func (s *Server) metricsHandler(reloader *identity.CertReloader, extraCollectors []prometheus.Collector) http.Handler {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(extraCollectors...)
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
@@ -159,7 +159,7 @@ func (s *Server) metricsHandler(reloader *identity.Reloader, extraCollectors []p
 			Help: "When the process's own certificate expires, in seconds since 1970.",
 		}, func() float64 { return float64(reloader.ExpiresAt().Unix()) }))
 	}
-	if queue := telemetry.QueueFromLogger(s.log); queue != nil {
+	if queue := telemetry.QueueFromLogger(s.logger); queue != nil {
 		registry.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
 			Name: "millrace_log_lines_dropped_total",
 			Help: "Log lines that were dropped, because the log's reader was too slow.",

@@ -16,7 +16,7 @@ import (
 )
 
 // startServer serves on free ports until the test ends.
-func startServer(t *testing.T, reloader *identity.Reloader) *Server {
+func startServer(t *testing.T, reloader *identity.CertReloader) *Server {
 	t.Helper()
 	s, err := Listen(telemetry.ListenAddresses{Metrics: "127.0.0.1:0", Profiles: "127.0.0.1:0"}, slog.New(slog.DiscardHandler))
 	if err != nil {
@@ -65,7 +65,7 @@ func TestServer_ServesOnlyMetricsAndProfiles(t *testing.T) {
 
 // With TLS, only clients with a certificate from the same CA can read metrics.
 func TestMetrics_RequireClientCertificateUnderTLS(t *testing.T) {
-	reloaderOf := func(dir string) *identity.Reloader {
+	reloaderOf := func(dir string) *identity.CertReloader {
 		if err := identity.CreateCA(dir, time.Hour); err != nil {
 			t.Fatal(err)
 		}
@@ -73,7 +73,7 @@ func TestMetrics_RequireClientCertificateUnderTLS(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		reloader, err := identity.OpenReloader(files)
+		reloader, err := identity.OpenCertReloader(files)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -100,7 +100,7 @@ func TestMetrics_CountDroppedLogLines(t *testing.T) {
 	queue := telemetry.NewLogQueue(io.Discard, func(io.Writer) slog.Handler { return slog.DiscardHandler })
 	defer queue.Close()
 	metrics := httptest.NewRecorder()
-	(&Server{log: queue.Logger()}).metricsHandler(nil, nil).ServeHTTP(metrics, httptest.NewRequest("GET", "/metrics", nil))
+	(&Server{logger: queue.Logger()}).metricsHandler(nil, nil).ServeHTTP(metrics, httptest.NewRequest("GET", "/metrics", nil))
 	if want := "\nmillrace_log_lines_dropped_total 0\n"; !strings.Contains(metrics.Body.String(), want) {
 		t.Errorf("the metrics lack %q", want)
 	}

@@ -17,11 +17,11 @@ var linkToProto = map[linkwait.Link]workpb.Link{
 	linkwait.Worker:      workpb.Link_LINK_WORKER,
 }
 
-// linkWaitProto returns how long the attempt has waited for network links so far, or nil if it hasn't waited.
-func (p *ProgressTracker) linkWaitProto() *workpb.LinkWait {
-	waited, link := p.linkWaitMeter.Waited()
+// networkWaitProto returns how long the attempt has waited for network links so far, or nil if it hasn't waited.
+func (p *ProgressTracker) networkWaitProto() *workpb.NetworkWait {
+	waited, link := p.networkWaitMeter.Waited()
 	if waited == 0 {
 		return nil
 	}
-	return &workpb.LinkWait{Time: durationpb.New(waited), Link: linkToProto[link]}
+	return &workpb.NetworkWait{Time: durationpb.New(waited), Link: linkToProto[link]}
 }

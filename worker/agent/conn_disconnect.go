@@ -19,9 +19,9 @@ type disconnectInfo struct {
 	logWindowStartedAt time.Time
 }
 
-// handleLinkBroken handles the end of a session. It does nothing if the worker has already started a newer session.
-func (a *Agent) handleLinkBroken(l *sessionLink, err error) {
-	if l != a.link {
+// handleConnectionBroken handles the end of a session. It does nothing if the worker has already started a newer session.
+func (a *Agent) handleConnectionBroken(l *sessionConn, err error) {
+	if l != a.sessionConn {
 		return
 	}
 	if err == nil {
@@ -29,17 +29,17 @@ func (a *Agent) handleLinkBroken(l *sessionLink, err error) {
 	}
 
 	a.lastDisconnect.err = api.AsError(err)
-	reason := classifyLinkError(a.lastDisconnect.err)
+	reason := classifyConnectionError(a.lastDisconnect.err)
 	if leader := a.lastDisconnect.err.Leader; leader != "" {
 		a.config.AttachPolicy.RecordRedirect(l.remoteAddress, leader)
 	}
 	a.logDisconnect(l, reason)
-	a.stepSession(session.LinkBroken{Session: l.sessionNumber, Reason: reason})
+	a.stepSession(session.ConnectionBroken{Session: l.sessionNumber, Reason: reason})
 }
 
-// classifyLinkError classifies the error that ended a session. A name conflict is temporary, because the other worker
+// classifyConnectionError classifies the error that ended a session. A name conflict is temporary, because the other worker
 // may exit. An incompatible version or a wrong certificate is permanent.
-func classifyLinkError(err *api.Error) session.BreakReason {
+func classifyConnectionError(err *api.Error) session.BreakReason {
 	switch {
 	case err.Code == api.NotLeader && err.Leader != "":
 		return session.BreakRedirected
@@ -59,7 +59,7 @@ const logRepeatInterval = 30 * time.Second
 const maxDisconnectLogLines = 5
 
 // logDisconnect logs the error in a.lastDisconnect, unless it is a redirect or would flood the log.
-func (a *Agent) logDisconnect(l *sessionLink, reason session.BreakReason) {
+func (a *Agent) logDisconnect(l *sessionConn, reason session.BreakReason) {
 	last := &a.lastDisconnect
 	if time.Since(last.logWindowStartedAt) >= logRepeatInterval {
 		last.loggedMessages = nil
@@ -74,7 +74,7 @@ func (a *Agent) logDisconnect(l *sessionLink, reason session.BreakReason) {
 	}
 	last.loggedMessages = append(last.loggedMessages, message)
 
-	log := a.log.With("session", uint64(l.sessionNumber), "error", message)
+	log := a.logger.With("session", uint64(l.sessionNumber), "error", message)
 	switch reason {
 	case session.BreakRefusedTemporarily:
 		log.Warn("the coordinator refuses the worker; retrying for a limited time", "for", session.RefusalRetryTimeout)

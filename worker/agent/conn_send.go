@@ -14,7 +14,7 @@ import (
 // takes that request (takeNextRequest) and sends it, while the next one accumulates.
 
 // addToUnsentRequest calls add to extend the unsent request, for the next flush. The caller holds Agent.mu.
-func (l *sessionLink) addToUnsentRequest(add func(*workpb.SessionRequest)) {
+func (l *sessionConn) addToUnsentRequest(add func(*workpb.SessionRequest)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	add(l.unsentRequest)
@@ -22,7 +22,7 @@ func (l *sessionLink) addToUnsentRequest(add func(*workpb.SessionRequest)) {
 }
 
 // flush wakes the writer if something was queued. The receiver may be nil.
-func (l *sessionLink) flush() {
+func (l *sessionConn) flush() {
 	if l == nil || !l.needsFlush {
 		return
 	}
@@ -34,7 +34,7 @@ func (l *sessionLink) flush() {
 }
 
 // writeRequests sends the queued messages until the link ends.
-func (l *sessionLink) writeRequests(ctx context.Context, stream workpb.WorkerService_SessionClient) error {
+func (l *sessionConn) writeRequests(ctx context.Context, stream workpb.WorkerService_SessionClient) error {
 	for {
 		select {
 		case <-ctx.Done():
@@ -62,7 +62,7 @@ func (l *sessionLink) writeRequests(ctx context.Context, stream workpb.WorkerSer
 const maxOutcomeBytesPerRequest = 512 << 10
 
 // takeNextRequest removes and returns the next message; nil if nothing is queued.
-func (l *sessionLink) takeNextRequest() *workpb.SessionRequest {
+func (l *sessionConn) takeNextRequest() *workpb.SessionRequest {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 

@@ -10,15 +10,15 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-func TestLink_SplitsLargeOutcomesAcrossRequests(t *testing.T) {
-	a := &Agent{link: &sessionLink{unsentRequest: &workpb.SessionRequest{}}}
+func TestSessionConn_SplitsLargeOutcomesAcrossRequests(t *testing.T) {
+	a := &Agent{sessionConn: &sessionConn{unsentRequest: &workpb.SessionRequest{}}}
 	outcome := &workpb.Outcome{Output: &workpb.Output{InlineData: make([]byte, maxOutcomeBytesPerRequest/3)}}
 	for _, want := range [][]int{{2}, {3, 3, 1}, {1}, {3, 2}} { // outcomes per message
 		for _, n := range want {
-			a.queueMessage(session.Message{Outcomes: slices.Repeat([]session.Outcome{{Result: outcome, ResultBytes: int64(proto.Size(outcome))}}, n)})
+			a.queueMessage(session.WorkerRequest{Outcomes: slices.Repeat([]session.Outcome{{Result: outcome, ResultBytes: int64(proto.Size(outcome))}}, n)})
 		}
 		var got []int
-		for m := a.link.takeNextRequest(); m != nil; m = a.link.takeNextRequest() {
+		for m := a.sessionConn.takeNextRequest(); m != nil; m = a.sessionConn.takeNextRequest() {
 			got = append(got, len(m.GetOutcomes()))
 		}
 		if !slices.Equal(got, want) {
@@ -38,7 +38,7 @@ func (r *recordingStream) Send(m *workpb.SessionRequest) error {
 	return nil
 }
 
-func TestLink_SendsLargeRequestInChunks(t *testing.T) {
+func TestSessionConn_SendsLargeRequestInChunks(t *testing.T) {
 	want := &workpb.SessionRequest{Outcomes: []*workpb.Outcome{{Output: &workpb.Output{InlineData: make([]byte, 2*maxRequestChunkBytes)}}}}
 	to := &recordingStream{}
 	if err := sendInChunks(to, want); err != nil {

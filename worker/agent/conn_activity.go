@@ -14,57 +14,57 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// ActivityTracker makes a worker's connections to its coordinators, and records when bytes arrive on them. These bytes
+// ConnActivityTracker makes a worker's connections to its coordinators, and records when bytes arrive on them. These bytes
 // show that the coordinator is alive. Waiting for whole messages isn't enough: on a saturated link, one message
 // may take longer than the worker's timeout. The zero value is ready to use.
-type ActivityTracker struct{ anyConnLastByteAt atomicTime }
+type ConnActivityTracker struct{ anyConnLastByteAt atomicTime }
 
 // atomicTime holds the time at which data last arrived or was acknowledged. It is nil until that first happens.
 type atomicTime = atomic.Pointer[time.Time]
 
 // NewClient is like grpc.NewClient, but records the activity on the connection. Use it in Config.Dial.
-func (t *ActivityTracker) NewClient(target string, creds credentials.TransportCredentials, options ...grpc.DialOption) (Conn, error) {
-	client := &trackedClient{anyConnLastByteAt: &t.anyConnLastByteAt}
-	tracking := grpc.WithTransportCredentials(trackedCredentials{TransportCredentials: creds, client: client})
+func (t *ConnActivityTracker) NewClient(target string, creds credentials.TransportCredentials, options ...grpc.DialOption) (Conn, error) {
+	client := &activityTrackingClient{anyConnLastByteAt: &t.anyConnLastByteAt}
+	tracking := grpc.WithTransportCredentials(activityTrackingCreds{TransportCredentials: creds, clientToMarkActive: client})
 	conn, err := grpc.NewClient(target, append([]grpc.DialOption{tracking}, options...)...)
 	client.ClientConn = conn
 	return client, err
 }
 
-// trackedClient is the Conn that ActivityTracker.NewClient returns.
-type trackedClient struct {
+// activityTrackingClient is the Conn that ActivityTracker.NewClient returns.
+type activityTrackingClient struct {
 	*grpc.ClientConn
 	lastByteAt        atomicTime  // on this connection
 	anyConnLastByteAt *atomicTime // shared by all of the tracker's connections
 }
 
-// trackedCredentials are transport credentials that observe a connection's raw bytes, below TLS.
-type trackedCredentials struct {
+// activityTrackingCreds are transport credentials that observe a connection's raw bytes, below TLS.
+type activityTrackingCreds struct {
 	credentials.TransportCredentials
-	client *trackedClient
+	clientToMarkActive *activityTrackingClient
 }
 
-func (c trackedCredentials) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return c.TransportCredentials.ClientHandshake(ctx, authority, &trackedConn{Conn: raw, client: c.client})
+func (c activityTrackingCreds) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	return c.TransportCredentials.ClientHandshake(ctx, authority, &activityTrackingConn{Conn: raw, clientToMarkActive: c.clientToMarkActive})
 }
 
 // minActivityBytes is how many bytes must cross a connection, in either direction, before a read counts as activity.
 // Pings alone must not count, because gRPC answers them even if the coordinator is stuck.
 const minActivityBytes = 4 << 10
 
-// trackedConn records its activity in its client.
-type trackedConn struct {
+// activityTrackingConn records its activity in its client.
+type activityTrackingConn struct {
 	net.Conn
-	client             *trackedClient
+	clientToMarkActive *activityTrackingClient
 	bytesSinceActivity atomic.Int64
 }
 
-func (c *trackedConn) Write(p []byte) (int, error) {
+func (c *activityTrackingConn) Write(p []byte) (int, error) {
 	c.bytesSinceActivity.Add(int64(len(p)))
 	return c.Conn.Write(p)
 }
 
-func (c *trackedConn) Read(p []byte) (int, error) {
+func (c *activityTrackingConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
 	if n <= 0 {
 		return n, err
@@ -73,8 +73,8 @@ func (c *trackedConn) Read(p []byte) (int, error) {
 	if crossed := c.bytesSinceActivity.Add(int64(n)); crossed >= minActivityBytes {
 		c.bytesSinceActivity.Store(0)
 		now := awake.Now()
-		c.client.lastByteAt.Store(&now)
-		c.client.anyConnLastByteAt.Store(&now)
+		c.clientToMarkActive.lastByteAt.Store(&now)
+		c.clientToMarkActive.anyConnLastByteAt.Store(&now)
 	}
 	return n, err
 }
@@ -84,11 +84,11 @@ func (a *Agent) tickSession() {
 	toSessionTime := func(last *atomicTime) session.Time {
 		return session.Time(cmp.Or(last.Load(), &a.startedAt).Sub(a.startedAt))
 	}
-	if l := a.link; l != nil && l.client != nil {
+	if l := a.sessionConn; l != nil && l.grpcClient != nil {
 		a.stepSession(session.BytesReceived{
 			Session:           l.sessionNumber,
-			SessionLastByteAt: toSessionTime(&l.client.lastByteAt),
-			AnyConnLastByteAt: toSessionTime(l.client.anyConnLastByteAt),
+			SessionLastByteAt: toSessionTime(&l.grpcClient.lastByteAt),
+			AnyConnLastByteAt: toSessionTime(l.grpcClient.anyConnLastByteAt),
 		})
 	}
 	a.stepSession(session.Ticked{})

@@ -17,27 +17,27 @@ import (
 )
 
 // A link is the gRPC stream that carries one session. The session machine decides when to open one, and the link then
-// uses two goroutines: runLink dials the coordinator and reads its responses, while writeRequests sends what the agent
-// has queued. When either fails, handleLinkBroken reports that to the machine, which schedules the next link.
+// uses two goroutines: runSessionConn dials the coordinator and reads its responses, while writeRequests sends what the agent
+// has queued. When either fails, handleConnectionBroken reports that to the machine, which schedules the next link.
 //
-// A link's goroutines can outlive their session, so their handlers first check that the link is still Agent.link.
+// A link's goroutines can outlive their session, so their handlers first check that the link is still Agent.sessionConn.
 
-// sessionLink is one session's stream, over its own connection. Messages that queue up during a write are
+// sessionConn is one session's stream, over its own connection. Messages that queue up during a write are
 // merged and sent together, so a heartbeat waits for one write at most.
-type sessionLink struct {
+type sessionConn struct {
 	sessionNumber session.Number
 	cancel        context.CancelFunc
 	wakeWriter    chan struct{}
 
 	// The agent's mutex guards these.
 	needsFlush bool // addToUnsentRequest was called since the last flush
-	// client is set while the stream is open, and only if an ActivityTracker has made the connection.
-	client *trackedClient
-	// remoteAddress is the address of the stream's other end, and requiredLog is AttachPolicy.RequiredLog for that
+	// grpcClient is set while the stream is open, and only if an ConnActivityTracker has made the connection.
+	grpcClient *activityTrackingClient
+	// remoteAddress is the address of the stream's other end, and expectedLogName is AttachPolicy.ExpectedLogName for that
 	// address. Both are empty until the stream is open.
-	remoteAddress string
-	requiredLog   []byte
-	isOffMachine  bool // the other end is on another machine
+	remoteAddress       string
+	expectedLogName     []byte
+	isCoordinatorRemote bool // the other end is on another machine
 
 	mu                 sync.Mutex // guards the fields below, which the writer shares
 	unsentRequest      *workpb.SessionRequest
@@ -48,36 +48,36 @@ type sessionLink struct {
 // inline if the coordinator can't write it to the store.
 const maxResponseBytes = 1 << 30
 
-// openLink opens a stream for a session, and closes the previous one.
-func (a *Agent) openLink(number session.Number) {
-	a.closeLink()
+// openSessionConn opens a stream for a session, and closes the previous one.
+func (a *Agent) openSessionConn(number session.Number) {
+	a.closeSessionConn()
 	a.forgetJobContexts()
 
 	ctx, cancel := context.WithCancel(a.ctx)
-	l := &sessionLink{
+	l := &sessionConn{
 		sessionNumber: number,
 		cancel:        cancel,
 		wakeWriter:    make(chan struct{}, 1),
 		unsentRequest: &workpb.SessionRequest{},
 	}
-	a.link = l
+	a.sessionConn = l
 
 	leader := cmp.Or(a.lastDisconnect.err, &api.Error{}).Leader // set if the last session ended with a redirect
 	a.goroutines.Go(func() {
-		err := a.runLink(ctx, l, leader)
+		err := a.runSessionConn(ctx, l, leader)
 		cancel()
-		a.runLocked(func() { a.handleLinkBroken(l, err) })
+		a.runLocked(func() { a.handleConnectionBroken(l, err) })
 	})
 }
 
-func (a *Agent) closeLink() {
-	if a.link != nil {
-		a.link.cancel()
+func (a *Agent) closeSessionConn() {
+	if a.sessionConn != nil {
+		a.sessionConn.cancel()
 	}
 }
 
-// runLink opens the stream and reads it until it ends.
-func (a *Agent) runLink(ctx context.Context, l *sessionLink, leader string) error {
+// runSessionConn opens the stream and reads it until it ends.
+func (a *Agent) runSessionConn(ctx context.Context, l *sessionConn, leader string) error {
 	conn, err := a.config.Dial(leader)
 	if err != nil {
 		return err
@@ -89,13 +89,13 @@ func (a *Agent) runLink(ctx context.Context, l *sessionLink, leader string) erro
 	}
 
 	a.runLocked(func() {
-		l.client, _ = conn.(*trackedClient)
+		l.grpcClient, _ = conn.(*activityTrackingClient)
 		if p, ok := peer.FromContext(stream.Context()); ok {
 			l.remoteAddress = p.Addr.String()
-			l.isOffMachine = isPeerOnOtherMachine(p)
+			l.isCoordinatorRemote = isPeerOnOtherMachine(p)
 		}
-		l.requiredLog = a.config.AttachPolicy.RequiredLog(l.remoteAddress)
-		a.stepSession(session.LinkOpened{Session: l.sessionNumber})
+		l.expectedLogName = a.config.AttachPolicy.ExpectedLogName(l.remoteAddress)
+		a.stepSession(session.ConnectionOpened{Session: l.sessionNumber})
 	})
 
 	writerDone := make(chan error, 1)
@@ -111,7 +111,7 @@ func (a *Agent) runLink(ctx context.Context, l *sessionLink, leader string) erro
 }
 
 // readResponses passes on the coordinator's messages until the link ends.
-func (a *Agent) readResponses(ctx context.Context, l *sessionLink, stream workpb.WorkerService_SessionClient) error {
+func (a *Agent) readResponses(ctx context.Context, l *sessionConn, stream workpb.WorkerService_SessionClient) error {
 	var attached *workpb.Attached
 	for {
 		response, err := stream.Recv()
@@ -123,23 +123,23 @@ func (a *Agent) readResponses(ctx context.Context, l *sessionLink, stream workpb
 		// Hide the store's folder from jobs now, before the first lease runs.
 		a.config.DataRoots.HideStore(response.GetAttached().GetStoreAddress())
 		probe := cmp.Or(response.GetStoreProbe(), response.GetAttached().GetStoreProbe())
-		if err := a.enforceStorePrivacy(ctx, attached, probe); err != nil {
+		if err := a.checkPrivateStoreUnreadable(ctx, attached, probe); err != nil {
 			return err
 		}
 
 		current := attached
 		a.runLocked(func() {
 			a.handleResponse(l, response)
-			if l == a.link && response.GetStoreProbe() != "" {
-				a.startStoreSearch(current, probe)
+			if l == a.sessionConn && response.GetStoreProbe() != "" {
+				a.startDirectStoreAccessLoop(current, probe)
 			}
 		})
 	}
 }
 
 // handleResponse handles a message from the coordinator.
-func (a *Agent) handleResponse(l *sessionLink, response *workpb.SessionResponse) {
-	if l != a.link {
+func (a *Agent) handleResponse(l *sessionConn, response *workpb.SessionResponse) {
+	if l != a.sessionConn {
 		return
 	}
 
@@ -174,14 +174,14 @@ func (a *Agent) handleResponse(l *sessionLink, response *workpb.SessionResponse)
 // handleAttached handles the coordinator's acceptance of an attach.
 func (a *Agent) handleAttached(attached *workpb.Attached) {
 	a.lastDisconnect = disconnectInfo{}
-	a.attachedLogName = attached.GetLogName()
-	a.config.AttachPolicy.RecordAttach(a.link.remoteAddress, a.attachedLogName)
-	a.log.Info("attached",
+	a.lastCoordinatorLogName = attached.GetLogName()
+	a.config.AttachPolicy.RecordAttach(a.sessionConn.remoteAddress, a.lastCoordinatorLogName)
+	a.logger.Info("attached",
 		"session", uint64(a.sessionMachine.SessionNumber()), "term", attached.GetTerm(),
 		"lease", attached.GetLeaseDuration().AsDuration(), "heartbeat", attached.GetHeartbeatInterval().AsDuration(),
 		"kept", len(attached.GetLeasesToKeep()), "dropped", len(attached.GetLeasesToDrop()),
-		"coordinator", a.link.remoteAddress, "coordinator_version", attached.GetVersion())
-	a.connectStore(a.link.remoteAddress, a.link.isOffMachine, attached)
+		"coordinator", a.sessionConn.remoteAddress, "coordinator_version", attached.GetVersion())
+	a.connectStore(a.sessionConn.remoteAddress, a.sessionConn.isCoordinatorRemote, attached)
 }
 
 // isPeerOnOtherMachine reports whether a connection leaves this machine.

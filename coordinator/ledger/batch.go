@@ -20,7 +20,8 @@ type batch struct {
 	kind     model.LeaseKind
 	from, to model.Position
 	number   uint32
-	// isUncutPlaceholder means that the batch only stands for the first batch of a free range, which has not been cut yet.
+	// isUncutPlaceholder means that the batch only stands for the first batch of a free range, which has not been cut
+	// yet.
 	isUncutPlaceholder bool
 
 	phase   batchPhase // changed only by setPhase
@@ -60,11 +61,11 @@ type attemptHistory struct {
 	// durableFactsBeforeRetry is the number of facts up to and including the fact that postponed this retry.
 	durableFactsBeforeRetry uint64
 
-	// largestInsufficientMemoryBytes is the most memory that the batch has run out of while it had a whole worker; 0 if it never
-	// has.
+	// largestInsufficientMemoryBytes is the most memory that the batch has run out of while it had a whole worker; 0 if
+	// it never has.
 	largestInsufficientMemoryBytes int64
 
-	// knownMinDuration is a lower bound on the batch's duration. It comes from attempts that were cut off when their
+	// knownMinDuration is a lower bound on the batch's duration. It comes from attempts that were lost when their
 	// workers left.
 	knownMinDuration time.Duration
 }
@@ -102,7 +103,7 @@ const (
 	batchOutageSuspect
 	// The batch has failed permanently. It fails the job only if the job's LIMIT turns out to need it.
 	batchParked
-	// The batch has left stage.batches. Timers and duplicate leases may still point to it.
+	// The batch has left stage.batches. Timers and speculated leases may still point to it.
 	batchDropped
 )
 
@@ -119,9 +120,9 @@ var legalPhaseTransitions = [...][]batchPhase{
 	batchUndecided: {batchReady, batchLeased, batchDelayed, batchOutageSuspect, batchParked, batchDropped},
 	batchReady:     {batchLeased, batchDelayed, batchParked, batchDropped}, // failOrPauseIfIneligible may delay or park a ready batch
 	batchLeased:    {batchUndecided},
-	// The verdict in endBatchDelay may turn a delayed batch into a suspect.
+	// The verdict in endBatchDelay may turn a delayed batch into an outage suspect.
 	batchDelayed: {batchReady, batchLeased, batchDelayed, batchOutageSuspect, batchParked, batchDropped},
-	// The function resolveOutageSuspectBatches makes a suspect undecided.
+	// The function resolveOutageSuspectBatches makes the batch undecided.
 	batchOutageSuspect: {batchReady, batchLeased, batchDelayed, batchUndecided, batchDropped},
 	batchParked:        {batchReady, batchLeased, batchDelayed, batchDropped},
 	batchDropped:       {},
@@ -174,7 +175,7 @@ func (l *Ledger) addBatch(stage *stage, from, to model.Position) *batch {
 	stage.job.lastBatchNumber++
 	batch := &batch{stage: stage, kind: stage.batchKind(), from: from, to: to, number: stage.job.lastBatchNumber}
 
-	// If a duplicate lease still runs on this range, continue from its attempt number. Programs use that number in
+	// If a speculated lease still runs on this range, continue from its attempt number. Programs use that number in
 	// file names, so it must not repeat.
 	for _, lease := range stage.speculatedLeases {
 		if lease.batch.from < to && from < lease.batch.to {

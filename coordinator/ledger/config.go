@@ -15,17 +15,17 @@ type Config struct {
 
 	// FailoverGrace is how long a new leader waits for the previous leader's workers.
 	FailoverGrace time.Duration
-	// LeaderFreezeThreshold is the threshold for detecting that the leader's process was suspended: a step comes at least
+	// LeaderFreezeThreshold is the threshold for detecting that the leader's process was frozen: a step comes at least
 	// this late. Leases are then extended. 0 turns the detection off.
 	LeaderFreezeThreshold time.Duration
 	// BackoffMin and BackoffMax bound the wait before the next attempt.
 	BackoffMin, BackoffMax time.Duration
-	// RecallQueuedLeaseAfter is how long a lease may be queued at a busy worker before it is taken back and given to an idle
-	// worker.
+	// RecallQueuedLeaseAfter is how long a lease may be queued at a busy worker before it is taken back and given to an
+	// idle worker.
 	RecallQueuedLeaseAfter time.Duration
-	// MinMultiSlotStageBytes is a size threshold. If a stage has only one batch, and its input is at least this large, the
-	// batch takes all free slots of its worker. An exchange smaller than MinMultiSlotStageBytes is read in one batch, which
-	// also takes all free slots.
+	// MinMultiSlotStageBytes is a size threshold. If a stage has only one batch, and its input is at least this large,
+	// the batch takes all free slots of its worker. An exchange smaller than MinMultiSlotStageBytes is read in one
+	// batch, which also takes all free slots.
 	MinMultiSlotStageBytes int64
 	// MaxConsecutiveLosses is the number of workers in a row whose loss makes a batch fail.
 	MaxConsecutiveLosses uint32
@@ -71,8 +71,8 @@ type Config struct {
 	// RetentionAfterRead is how long a job is kept after its last reader has left, in case that reader resumes.
 	// MaxRetentionExtension is the longest time by which readers can delay a job's expiry.
 	RetentionAfterRead, MaxRetentionExtension time.Duration
-	// SubmissionKeyRetention is how long a submission's key is remembered after its job is gone. TemporaryKeyRetention applies
-	// instead if the client generated the key itself.
+	// SubmissionKeyRetention is how long a submission's key is remembered after its job is gone. TemporaryKeyRetention
+	// applies instead if the client generated the key itself.
 	SubmissionKeyRetention, TemporaryKeyRetention time.Duration
 	// MaxEndedJobs limits the number of ended jobs. MaxLiveJobs limits the number of live jobs. MaxCordonedWorkers
 	// limits the number of cordoned worker names.

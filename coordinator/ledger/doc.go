@@ -19,9 +19,9 @@
 //
 // # Leases and fences
 //
-// A worker can die, freeze or lose its link, and the leader can't always tell which. So a batch may run twice, even at
-// the same time, but only one result may count. A lease's expiry only decides when to try again. Correctness rests on
-// the log, and on the fence ([model.Fence]), which names one attempt and counts the facts that it requires.
+// A worker can die, freeze or lose its connection, and the leader can't always tell which. So a batch may run twice,
+// even at the same time, but only one result may count. A lease's expiry only decides when to try again. Correctness
+// rests on the log, and on the fence ([model.Fence]), which names one attempt and counts the facts that it requires.
 //
 //  1. The leader grants a lease. Ordinary grants are not logged. The log has only a high-water mark for each stage,
 //     up to which positions may be leased.
@@ -55,13 +55,13 @@
 // After a crash:
 //
 //   - Of the worker, before its report arrives: its leases end when they expire, when the worker counts as dead, or
-//     when it attaches without them. Each batch is leased again if it may run twice, until it is lost ten times in a row.
-//     An output's name contains its fence, so the attempts can't overwrite each other.
+//     when it attaches without them. Each batch is leased again if it may run twice, until it is lost ten times in a
+//     row. An output's name contains its fence, so the attempts can't overwrite each other.
 //   - Of the worker, after that: the outcome counts. Only an output that the worker holds on its own disk can be lost;
 //     see package internal/engine/exchange.
 //   - Of the leader, before RangeDone is durable: workers report their leases and outcomes to the next leader, which
-//     adopts the leases that are still needed. It waits for these workers, at most for [Config.FailoverGrace], before it
-//     leases the positions below the high-water mark again.
+//     adopts the leases that are still needed. It waits for these workers, at most for [Config.FailoverGrace], before
+//     it leases the positions below the high-water mark again.
 //   - Of the leader, after that: the worker repeats the outcome if the acknowledgement was lost. The range is done
 //     already, and doesn't count again.
 //

@@ -33,8 +33,8 @@ type (
 		// Uploads is the encoded list of files that the client will upload, if any. The job gets no
 		// lease until they have arrived.
 		Uploads []byte
-		// RetryFirst is set if an unfinished earlier job should be continued first (see State.FindResumableJobForBookmark). It is
-		// the request to retry that job.
+		// RetryFirst is set if an unfinished earlier job should be continued first (see
+		// State.FindResumableJobForBookmark). It is the request to retry that job.
 		RetryFirst *JobRetried
 	}
 	// UploadProgressed reports that a client is uploading files of a job.

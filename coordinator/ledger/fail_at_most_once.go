@@ -13,7 +13,7 @@ import (
 // makeBatchReady, which gives the batch up instead if it has already started once. Each start is logged before its
 // grant is sent, so the guarantee holds even if the leader and the worker are lost together.
 //
-// After a failover, the new leader inherits these logged starts. It resolves each one when its worker attaches, and
+// After a failover, the new leader inherits these logged attempts. It resolves each one when its worker attaches, and
 // treats those that no worker reports as interrupted.
 
 const reasonRerunForbidden = "a batch was interrupted, and --retries 0 forbids a second attempt"
@@ -64,7 +64,8 @@ func (l *Ledger) inheritAtMostOnceAttempts(job *job) {
 	}
 }
 
-// isInheritedAttemptUnreported reports whether this leader has seen neither a lease nor an outcome for an inherited start.
+// isInheritedAttemptUnreported reports whether this leader has seen neither a lease nor an outcome for an inherited
+// attempt.
 func (l *Ledger) isInheritedAttemptUnreported(start *facts.RangeStarted) bool {
 	r := model.RangeFromProto(start.Range)
 	if l.liveJobs[r.Job] == nil {
@@ -78,7 +79,7 @@ func (l *Ledger) isInheritedAttemptUnreported(start *facts.RangeStarted) bool {
 	return span != nil && span.Value == start
 }
 
-// reconcileAtMostOnceAttempts compares the inherited starts of a worker that has just attached with what it reports.
+// reconcileAtMostOnceAttempts compares the inherited attempts of a worker that has just attached with what it reports.
 func (l *Ledger) reconcileAtMostOnceAttempts(worker *workers.Worker, e WorkerAttached) {
 	for _, start := range l.inheritedAtMostOnceAttempts {
 		if model.WorkerID(start.Worker) != worker.ID || !l.isInheritedAttemptUnreported(start) {

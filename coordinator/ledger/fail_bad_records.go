@@ -21,8 +21,8 @@ import (
 // record boundary for the cut, the ledger grants a worker a lease of KindBisect.
 //
 // A batch that can't be cut any further contains the bad record, which a lease of KindDeadLetter then saves as a dead
-// letter. However, an outage also makes batches fail. If that is a possible cause, the batch waits as a suspect: it is
-// retried as soon as another batch succeeds, and is treated as bad data once no other batch can run.
+// letter. However, an outage also makes batches fail. If that is a possible cause, the batch waits as an outage
+// suspect: it is retried as soon as another batch succeeds, and is treated as bad data once no other batch can run.
 //
 // --max-bad limits how many bad records a job may skip; see maxBadRecords.
 
@@ -142,8 +142,8 @@ func (l *Ledger) parkBatch(batch *batch, phase batchPhase) {
 	l.resolveOutageSuspectBatches(batch.stage)
 }
 
-// retryOutageSuspectBatches gives each suspect another attempt. It is called after a batch has succeeded, which shows that
-// any outage is over.
+// retryOutageSuspectBatches gives each outage suspect another attempt. It is called after a batch has succeeded, which
+// shows that any outage is over.
 func (l *Ledger) retryOutageSuspectBatches(stage *stage) {
 	if !stage.mayHaveOutageSuspectBatches {
 		return
@@ -157,8 +157,8 @@ func (l *Ledger) retryOutageSuspectBatches(stage *stage) {
 	l.recheckStageEligibility(stage)
 }
 
-// resolveOutageSuspectBatches treats the suspects as bad data once no other batch can run. If no batch of the stage has ever
-// succeeded, it fails the job instead.
+// resolveOutageSuspectBatches treats the outage suspects as bad data once no other batch can run. If no batch of the
+// stage has ever succeeded, it fails the job instead.
 func (l *Ledger) resolveOutageSuspectBatches(current *stage) {
 	mayRuleOutOutage := func(other *stage) bool {
 		return (other == current || current.inPipeline()) && l.hasRunningOrRunnableBatch(other)
@@ -185,8 +185,8 @@ func (l *Ledger) resolveOutageSuspectBatches(current *stage) {
 	}
 }
 
-// hasRunningOrRunnableBatch reports whether the stage may still have a success before its suspects are resolved, because another
-// batch is running or can run.
+// hasRunningOrRunnableBatch reports whether the stage may still have a success before its outage suspects are resolved,
+// because another batch is running or can run.
 func (l *Ledger) hasRunningOrRunnableBatch(stage *stage) bool {
 	willRun := func(span batching.Span[*batch]) bool {
 		batch := span.Value
@@ -202,8 +202,8 @@ func (l *Ledger) hasRunningOrRunnableBatch(stage *stage) bool {
 // unlimitedBadRecords stands for no limit on bad records. It is used until a percentage limit can be applied.
 const unlimitedBadRecords = math.MaxInt64
 
-// minBadRecordSearchLimit is the number of bad records that a job with a percentage limit may always have before all its
-// input is read.
+// minBadRecordSearchLimit is the number of bad records that a job with a percentage limit may always have before all
+// its input is read.
 const minBadRecordSearchLimit = 1000
 
 // allowsBadRecords reports whether the job may skip bad records and keep them as dead letters.
@@ -267,9 +267,9 @@ func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 	return limit.Of(float64(totalRecords)) + uint64(skippedDownstream)
 }
 
-// badRecordSearchLimit returns the number of bad records at which a job with a percentage limit stops searching for more bad
-// records. This cutoff is twice what the percentage allows for the estimated size of the input. Each search costs
-// several attempts, so without the cutoff, a stage that fails on most records would take days to reach the end of
+// badRecordSearchLimit returns the number of bad records at which a job with a percentage limit stops searching for
+// more bad records. This limit is twice what the percentage allows for the estimated size of the input. Each search
+// costs several attempts, so without the limit, a stage that fails on most records would take days to reach the end of
 // its input.
 func (s *stage) badRecordSearchLimit() uint64 {
 	job := s.job

@@ -67,8 +67,8 @@ func (l *Ledger) recordFailureBlame(batch *batch, worker *workers.Worker, attemp
 	batch.failuresBlamedOnHosts = l.recordFailureAgainstHost(stage, worker, batch.failuresBlamedOnHosts)
 }
 
-// recordFailureAgainstHost records a failure in the stage's blame.HostFailureTracker. If that excludes the host, it recalls the leases that
-// are queued there and now belong elsewhere.
+// recordFailureAgainstHost records a failure in the stage's blame.HostFailureTracker. If that excludes the host, it
+// recalls the leases that are queued there and now belong elsewhere.
 func (l *Ledger) recordFailureAgainstHost(stage *stage, worker *workers.Worker, earlier *blame.BatchFailures) *blame.BatchFailures {
 	wasExcluded := stage.hostBlame.IsHostExcluded(worker.Host)
 	failure := stage.hostBlame.RecordFailure(l.now, blameLocation(worker), earlier)

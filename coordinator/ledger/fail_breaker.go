@@ -27,8 +27,8 @@ type circuitBreaker struct {
 	cooldown           time.Duration
 	nextTrialAt        model.Time // the time of the next trial; 0 while the breaker is closed
 	trialStartedAt     model.Time // when the last trial started
-	// lastTrialRootBatchNumber is the number of the original batch from which the last trial came. It is reset to 0 once the
-	// trial's failure is counted.
+	// lastTrialRootBatchNumber is the number of the original batch from which the last trial came. It is reset to 0
+	// once the trial's failure is counted.
 	lastTrialRootBatchNumber uint32
 	// isDisabled is set once the longest cooldown has passed. Failures are then handled as if there were no breaker.
 	isDisabled bool
@@ -98,8 +98,8 @@ func (l *Ledger) isBlockedByBreaker(stage *stage) bool {
 }
 
 // pickBreakerTrialBatch returns the batch that best tests whether an outage is over: a new batch, or else the batch
-// with the fewest failures. If every batch may contain a bad record (see mayHaveBadDataInEveryBatch), it prefers the halves
-// of the last trial batch.
+// with the fewest failures. If every batch may contain a bad record (see mayHaveBadDataInEveryBatch), it prefers the
+// halves of the last trial batch.
 func (l *Ledger) pickBreakerTrialBatch(stage *stage, worker *workers.Worker) (best *batch) {
 	canPlace := func(batch *batch) bool {
 		return l.inLeasableRange(batch) && l.checkPlacement(batch, worker).Kind == placement.OK
@@ -159,8 +159,8 @@ func (b *batch) suggestsBadData() bool {
 	return isPermanent || isPartOfFailedBatch || othersSucceededMeanwhile
 }
 
-// mayHaveBadDataInEveryBatch reports whether the failures so far could come from a bad record in every batch, instead of
-// from an outage. That is assumed if no batch has succeeded and the job allows bad records.
+// mayHaveBadDataInEveryBatch reports whether the failures so far could come from a bad record in every batch, instead
+// of from an outage. That is assumed if no batch has succeeded and the job allows bad records.
 func (s *stage) mayHaveBadDataInEveryBatch() bool {
 	return s.durable.BatchCount == 0 && s.job.allowsBadRecords()
 }

@@ -68,7 +68,8 @@ func (b *batch) mayBeBeyondRowLimit() bool {
 	return b.stage.hasRowLimit() && b.from > b.stage.durable.DonePrefixEnd
 }
 
-// retryBatchNeededForRowLimit retries a failed batch that was parked, once it turns out that the job's LIMIT needs the batch.
+// retryBatchNeededForRowLimit retries a failed batch that was parked, once it turns out that the job's LIMIT needs the
+// batch.
 func (l *Ledger) retryBatchNeededForRowLimit(stage *stage) {
 	neededAt := stage.durable.DonePrefixEnd
 	i := stage.batches.FirstEndingAfter(neededAt)

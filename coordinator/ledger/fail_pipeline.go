@@ -27,8 +27,8 @@ type pendingFailure struct {
 // blocksNewLeases reports whether the failure stops all new leases. The receiver may be nil.
 func (f *pendingFailure) blocksNewLeases() bool { return f != nil && !f.hasDownstreamRowLimit }
 
-// lastProcessablePosition returns the last position of a stage that may still be processed despite the failure, or -1 if
-// there is none. The receiver may be nil.
+// lastProcessablePosition returns the last position of a stage that may still be processed despite the failure, or -1
+// if there is none. The receiver may be nil.
 func (f *pendingFailure) lastProcessablePosition(stageIndex int) model.Position {
 	switch {
 	case f == nil || stageIndex > f.Stage:

@@ -35,7 +35,8 @@ func (b *batch) mayPostponeRetry() bool {
 
 // canMakePostponedRetry reports whether the batch's record may still make a postponed retry, which may be nil.
 func (b *batch) canMakePostponedRetry(retry *workpb.PostponedRetry) bool {
-	return !b.callRetriesExhausted && b.nextCallRetryNumber < retry.GetNumber() && retry.GetNumber() <= b.stage.userCallTraits().GetRetries()
+	return !b.callRetriesExhausted && b.nextCallRetryNumber < retry.GetNumber() &&
+		retry.GetNumber() <= b.stage.userCallTraits().GetRetries()
 }
 
 // postponeRetry logs a failed call, and makes its record wait for its retry.

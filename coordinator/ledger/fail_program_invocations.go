@@ -91,8 +91,8 @@ func (b *batch) failedInPreviousRun() bool {
 	return b.from >= b.stage.job.PreviouslyFailedItemsStart(b.stage.index)
 }
 
-// isChangedInputForNextRun reports whether the batch has failed because its input has changed, and the job can commit without
-// it.
+// isChangedInputForNextRun reports whether the batch has failed because its input has changed, and the job can commit
+// without it.
 func (b *batch) isChangedInputForNextRun() bool {
 	job := b.stage.job
 	mayLeave := job.LastRetriedAt != 0 && protocol.LeavesChangedItems(job.Plan.GetBookmark())
@@ -129,7 +129,8 @@ func (s *stage) reasonInvocationsMustSucceed() string {
 // checkFailedInvocations is called for an outcome that may complete the stage. It decides whether the stage's failed
 // invocations make the whole job fail, and returns the job's failure or nil.
 func (s *stage) checkFailedInvocations(outcome *workpb.Outcome) *facts.JobFailure {
-	if s.plan.GetInvocations() == nil || !s.mayCompleteWithRange(model.RangeFromProto(outcome.Range)) || !s.job.ContinuesAfterFailedInvocations() {
+	if s.plan.GetInvocations() == nil || !s.mayCompleteWithRange(model.RangeFromProto(outcome.Range)) ||
+		!s.job.ContinuesAfterFailedInvocations() {
 		return nil
 	}
 
@@ -177,8 +178,9 @@ func (s *stage) allInvocationsFailed() bool {
 	return s.durable.DoneRanges.PositionCount == s.durable.DeadLetteredRanges.PositionCount && s.job.ProgressBeforeRetry == nil
 }
 
-// haveFirstInvocationsAllFailed reports whether the stage's first invocations have all failed. It looks at the first invocations in
-// input order, not the first to finish, because failures are often faster than successes. A retry never stops early.
+// haveFirstInvocationsAllFailed reports whether the stage's first invocations have all failed. It looks at the first
+// invocations in input order, not the first to finish, because failures are often faster than successes. A retry never
+// stops early.
 func (s *stage) haveFirstInvocationsAllFailed() bool {
 	if s.firstFailedInvocation == nil || s.job.LastRetriedAt != 0 || !s.job.ContinuesAfterFailedInvocations() {
 		return false

@@ -18,7 +18,8 @@ func (l *Ledger) checkSubmissionLimits(e *JobSubmitted) ResponseCode {
 	}
 	l.recountJobMemoryIfDue()
 	usage := &l.jobMemory
-	if l.hasCustomRetention(e.Settings) && !model.FairShareAllows(usage.customRetentionJobsByUser[user], usage.totalCustomRetentionJobs, 1, int64(l.cfg.MaxLiveJobs)) {
+	if l.hasCustomRetention(e.Settings) &&
+		!model.FairShareAllows(usage.customRetentionJobsByUser[user], usage.totalCustomRetentionJobs, 1, int64(l.cfg.MaxLiveJobs)) {
 		return ResponseTooManyPinnedJobs
 	}
 	if !l.hasMemoryCapacity(user, submissionBytes(e.Settings, e.Spec, e.Uploads)) {
@@ -74,7 +75,11 @@ type jobMemoryUsage struct {
 }
 
 func newJobMemoryUsage(nextRecountAt model.Time) jobMemoryUsage {
-	return jobMemoryUsage{submissionBytesByUser: map[string]int64{}, customRetentionJobsByUser: map[string]int64{}, nextRecountAt: nextRecountAt}
+	return jobMemoryUsage{
+		submissionBytesByUser:     map[string]int64{},
+		customRetentionJobsByUser: map[string]int64{},
+		nextRecountAt:             nextRecountAt,
+	}
 }
 
 func (l *Ledger) recountJobMemoryIfDue() {

@@ -67,9 +67,9 @@ func (l *Ledger) takeOverBookmark(job *job) {
 	}
 }
 
-// expirePredecessorStreams is called when a stream has made its first checkpoint. From then on, the stream no longer needs
-// the checkpoints of the ended streams that it continues. expirePredecessorStreams marks those streams as not retriable, so
-// that they can expire.
+// expirePredecessorStreams is called when a stream has made its first checkpoint. From then on, the stream no longer
+// needs the checkpoints of the ended streams that it continues. expirePredecessorStreams marks those streams as not
+// retriable, so that they can expire.
 func (l *Ledger) expirePredecessorStreams(successor *job) {
 	settings := successor.Settings
 	for _, old := range l.state.Jobs {

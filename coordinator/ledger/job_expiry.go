@@ -145,8 +145,8 @@ func (l *Ledger) pruneEndedJobs() {
 // so that they rarely have to run.
 const pruneHeadroomDivisor = 20
 
-// hasCustomRetention reports whether a job has set its own retention, which exempts it from the limit MaxEndedJobs. In a local
-// run (InProcessWorker), no job is pinned, because its store needs only the latest job.
+// hasCustomRetention reports whether a job has set its own retention, which exempts it from the limit MaxEndedJobs. In
+// a local run (InProcessWorker), no job is exempt, because its store needs only the latest job.
 func (l *Ledger) hasCustomRetention(s *facts.JobSettings) bool {
 	return s.Retention.AsDuration() > 0 && !l.cfg.InProcessWorker
 }

@@ -230,8 +230,8 @@ func (s *stage) hasBeenLeased() bool {
 	return s.heldBackAfterFailoverUpTo > 0 || slices.ContainsFunc(s.batches.List, wasLeased)
 }
 
-// failOrRequeueJob is the callback of most of a job's timers. It fails the job if its deadline has passed or a stage has too
-// many inputs. Otherwise it checks whether the job can run again.
+// failOrRequeueJob is the callback of most of a job's timers. It fails the job if its deadline has passed or a stage
+// has too many inputs. Otherwise it checks whether the job can run again.
 func (l *Ledger) failOrRequeueJob(job *job) {
 	deadline := job.Settings.Limits.GetDeadline().AsDuration()
 	isOverdue := deadline > 0 && l.now >= job.RunStartedAt().Add(deadline)
@@ -298,8 +298,8 @@ func (l *Ledger) isResumable(job *job) bool {
 	return job.oldestOpenStage().role != roleMoveFiles
 }
 
-// keepsDeadLetterRetryProgress reports whether a running retry of dead letters would keep its progress if it failed now with the
-// given failure.
+// keepsDeadLetterRetryProgress reports whether a running retry of dead letters would keep its progress if it failed now
+// with the given failure.
 func (j *job) keepsDeadLetterRetryProgress(failure *facts.JobFailure) bool {
 	switch {
 	case j.ProgressBeforeRetry == nil:

@@ -93,8 +93,8 @@ func (l *Ledger) handlePermitsRequested(e PermitsRequested) {
 	l.grantDueRateLimitPermits(job, e.Step)
 }
 
-// grantDueRateLimitPermits grants the permits that are due to the queued requests, in order. It sets a timer for the remaining
-// requests.
+// grantDueRateLimitPermits grants the permits that are due to the queued requests, in order. It sets a timer for the
+// remaining requests.
 func (l *Ledger) grantDueRateLimitPermits(limited *job, step uint32) {
 	limiter := &limited.stepRateLimiters[step]
 	limiter.nextPermitAt = max(limiter.nextPermitAt, l.now.Add(-RateBurstWindow))
@@ -129,8 +129,8 @@ func (l *Ledger) grantDueRateLimitPermits(limited *job, step uint32) {
 type leaseThrottle struct {
 	limiters           []*rateLimiter // those of the stage's steps; without any, the stage is never throttled
 	extraLeasesAllowed int            // how many leases the stage may have besides its first
-	// nextLimitIncreaseAt is the earliest time at which the limit may rise again, which gives the newest lease one interval to
-	// ask for its permit. It is 0 until that lease is granted.
+	// nextLimitIncreaseAt is the earliest time at which the limit may rise again, which gives the newest lease one
+	// interval to ask for its permit. It is 0 until that lease is granted.
 	nextLimitIncreaseAt model.Time
 	timerFiresAt        model.Time // when tryRelaxLeaseThrottle's latest timer fires
 }
@@ -152,7 +152,8 @@ func (s *stage) slotHoldingLeaseCount() int {
 	return s.leaseCount
 }
 
-// isThrottledByRateLimit reports whether the stage has all the slots that its rates need. A stream always needs its driver.
+// isThrottledByRateLimit reports whether the stage has all the slots that its rates need. A stream always needs its
+// driver.
 func (s *stage) isThrottledByRateLimit() bool {
 	if len(s.leaseThrottle.limiters) == 0 || (s.role == roleStream && s.driverLease() == nil) {
 		return false
@@ -162,9 +163,9 @@ func (s *stage) isThrottledByRateLimit() bool {
 
 func (r *rateLimiter) hasWaitingCall() bool { return len(r.pendingRequests) > 0 }
 
-// nextPermitCountsAsUnusedAt returns when a permit counts as unused, unless another call asks for it first. At a high rate, permits
-// become due while a worker's next request is still on its way, so that request gets half of the burst window to
-// arrive.
+// nextPermitCountsAsUnusedAt returns when a permit counts as unused, unless another call asks for it first. At a high
+// rate, permits become due while a worker's next request is still on its way, so that request gets half of the burst
+// window to arrive.
 func (r *rateLimiter) nextPermitCountsAsUnusedAt() model.Time {
 	at := r.nextPermitAt.Add(RateBurstWindow.Truncate(r.interval) / 2)
 	if r.hasWaitingCall() {
@@ -173,8 +174,8 @@ func (r *rateLimiter) nextPermitCountsAsUnusedAt() model.Time {
 	return at
 }
 
-// tryRelaxLeaseThrottle allows a throttled stage one more lease if each of its rates has an unused permit. Otherwise it sets
-// a timer to check again.
+// tryRelaxLeaseThrottle allows a throttled stage one more lease if each of its rates has an unused permit. Otherwise it
+// sets a timer to check again.
 func (l *Ledger) tryRelaxLeaseThrottle(stage *stage) {
 	throttle := &stage.leaseThrottle
 	isNewLease := throttle.nextLimitIncreaseAt == 0
@@ -195,8 +196,8 @@ func (l *Ledger) tryRelaxLeaseThrottle(stage *stage) {
 	}
 }
 
-// tryTightenLeaseThrottle is called when a lease has ended. If a call is already waiting for the next permit, it prevents
-// the lease from being replaced.
+// tryTightenLeaseThrottle is called when a lease has ended. If a call is already waiting for the next permit, it
+// prevents the lease from being replaced.
 func (s *stage) tryTightenLeaseThrottle() {
 	if slices.ContainsFunc(s.leaseThrottle.limiters, (*rateLimiter).hasWaitingCall) {
 		s.leaseThrottle.extraLeasesAllowed = max(s.slotHoldingLeaseCount()-1, 0)

@@ -22,7 +22,7 @@ func requestsWiderTypes(o *workpb.Outcome) bool {
 }
 
 // mayRestartForWiderTypes reports whether the job should restart if this lease asks for wider column types. It doesn't
-// restart for a duplicate lease, whose failure doesn't count. Nor does it restart for a batch beyond a LIMIT, which
+// restart for a speculated lease, whose failure doesn't count. Nor does it restart for a batch beyond a LIMIT, which
 // must not change the types of the result.
 func (ls *lease) mayRestartForWiderTypes() bool {
 	return !ls.hasSpeculativeAttempts && ls.batch.mayRestartJob() && !ls.batch.mayBeBeyondRowLimit()

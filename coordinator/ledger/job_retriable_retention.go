@@ -34,8 +34,9 @@ func (l *Ledger) jobExpiresAt(job *state.Job) model.Time {
 // markStoreFull makes the next check of the overdue jobs free space in the store.
 func (l *Ledger) markStoreFull() { l.storeFullUntil = l.now.Add(retentionCheckInterval) }
 
-// evictJobsPastRetention forgets the largest overdue jobs until the others fit in their memory. If the store is full, it also
-// forgets the job with the largest outputs. It forgets only one such job, because the store frees the space later.
+// evictJobsPastRetention forgets the largest overdue jobs until the others fit in their memory. If the store is full,
+// it also forgets the job with the largest outputs. It forgets only one such job, because the store frees the space
+// later.
 func (l *Ledger) evictJobsPastRetention(overdue []*state.Job) {
 	overdue = slices.DeleteFunc(overdue, func(job *state.Job) bool { return job.HasReadingClients })
 

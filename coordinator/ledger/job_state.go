@@ -49,7 +49,8 @@ type job struct {
 	activeLeaseCostNanos int64      // the estimated cost of the job's active leases, in nanoseconds
 	awaitingLeaseSince   model.Time // when the job was last queued or got a lease
 
-	// firstStepResourceNeeds is JobSubmitted.FirstStepNeeds. It serves only to avoid futile preemptions, so it isn't logged.
+	// firstStepResourceNeeds is JobSubmitted.FirstStepNeeds. It serves only to avoid futile preemptions, so it isn't
+	// logged.
 	firstStepResourceNeeds needs.Sum
 
 	// workerReservation is the claim of one of the job's batches on a worker, or nil.
@@ -76,8 +77,8 @@ type job struct {
 type stage struct {
 	job   *job
 	index int // the stage number used in the ranges of this stage's leases
-	// indexOrMergeConsumerIndex is the number of the open stage. For a merge, this is the stage that will read the merged
-	// outputs.
+	// indexOrMergeConsumerIndex is the number of the open stage. For a merge, this is the stage that will read the
+	// merged outputs.
 	indexOrMergeConsumerIndex int
 	isSchedulable             bool // the stage had a batch to lease when requeueJob last ran
 	leaseCount                int  // number of active leases
@@ -118,8 +119,8 @@ type stage struct {
 	// positionsSeenByUserCode holds the positions that the user's code has seen in attempts whose results were
 	// discarded.
 	positionsSeenByUserCode batching.PositionSet
-	// firstFatalBadRecordBatch is the first bad record that will fail the job, unless a LIMIT is reached before that record.
-	// It may be nil.
+	// firstFatalBadRecordBatch is the first bad record that will fail the job, unless a LIMIT is reached before that
+	// record. It may be nil.
 	firstFatalBadRecordBatch *batch
 	firstFailedInvocation    *facts.JobFailure // describes the first failed invocation that this leader has seen; may be nil
 	// slotOwnerLeases are the leases that share their slots with slot sharers. The first slot owner gets the next slot
@@ -142,7 +143,8 @@ type stage struct {
 
 	knownMinBatchDuration time.Duration // the highest lower bound on a batch's duration
 	totalWorkTime         time.Duration // the total duration of the batches finished under this leader
-	// totalSharedNetworkWait is the part of that duration that was spent on a shared link. More workers can't shorten it.
+	// totalSharedNetworkWait is the part of that duration that was spent on a shared network link. More workers can't
+	// shorten it.
 	totalSharedNetworkWait time.Duration
 	permittedCallsByStep   map[uint32]int // how many calls this leader has permitted, for each step
 }
@@ -151,8 +153,8 @@ type stage struct {
 type lease struct {
 	fence model.Fence
 	batch *batch
-	// kind is the batch's kind at the time of the grant. If the lease is a duplicate, the batch's kind may have
-	// changed since.
+	// kind is the batch's kind at the time of the grant. If the lease has speculative attempts, the batch's kind may
+	// have changed since.
 	kind           model.LeaseKind
 	worker         *workers.Worker
 	grantedAt      model.Time
@@ -164,7 +166,7 @@ type lease struct {
 	timeSliceEndsAt      model.Time
 	estimatedCostNanos   int64         // the estimated work charged to the job, in nanoseconds
 	timeout              time.Duration // the attempt's time limit; 0 for none
-	timeLimitForNewCalls time.Duration // how long the batch may start new calls; see Lease.call_start_window
+	timeLimitForNewCalls time.Duration // how long the batch may start new calls; see Lease.time_limit_for_new_calls
 	hasSlot              bool          // the lease has a slot, judging by the grant order
 	startedAt            model.Time    // when the lease got its slot
 	isStartConfirmed     bool          // the worker has reported that the lease has started
@@ -183,15 +185,16 @@ type lease struct {
 	networkWait          networkWaitReport
 	nextRecallAt         model.Time // the earliest time of the lease's next recall
 
-	// wasAdoptedAfterEnding is true if the lease ended earlier in this term and was adopted again. Its failure has already
-	// been counted.
+	// wasAdoptedAfterEnding is true if the lease ended earlier in this term and was adopted again. Its failure has
+	// already been counted.
 	wasAdoptedAfterEnding bool
 	// unsentGrantSession is the session to which the lease's grant has yet to be sent, or 0; see
 	// lease_unsent_grants.go.
 	unsentGrantSession model.SessionID
 
 	historyAttempt history.Attempt
-	// awaitsProgressSinceAdoption is true if the lease was adopted while it was running, and has not reported progress since.
+	// awaitsProgressSinceAdoption is true if the lease was adopted while it was running, and has not reported progress
+	// since.
 	awaitsProgressSinceAdoption bool
 	// outcome is the outcome that ends the lease. It is nil if that outcome is refused.
 	outcome *workpb.Outcome

@@ -29,7 +29,8 @@ type workerLoad struct {
 	// wholeWorkerBatchesYieldUntil is set when a whole-worker batch is preempted on this worker. Until that time, other
 	// batches of the same priority go first. Otherwise the preempted batch would take the worker back at once.
 	wholeWorkerBatchesYieldUntil model.Time
-	// isLeaseQueueingPaused stops the ledger from queueing leases at the worker, until the worker has a free slot again.
+	// isLeaseQueueingPaused stops the ledger from queueing leases at the worker, until the worker has a free slot
+	// again.
 	isLeaseQueueingPaused bool
 	// recentFailures holds the latest failed attempts, the newest first. They are only for display.
 	recentFailures []placement.FailedAttempt

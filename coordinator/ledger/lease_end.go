@@ -14,7 +14,7 @@ import (
 // decides what happens to the batch. That decision depends on the cause, and on whether the attempt had started: a
 // lease that was still queued costs its batch no attempt.
 //
-// A duplicate lease is one whose range has been given to speculative attempts as well; see lease_speculation.go.
+// A speculated lease is one whose range has been given to speculative attempts as well; see lease_speculation.go.
 
 type leaseEndCause uint8
 

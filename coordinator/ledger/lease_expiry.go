@@ -9,14 +9,14 @@ import (
 // leases at once, the ledger sets timers for workers rather than for leases. The same timer detects changes in the
 // worker's liveness, and removes a disconnected worker that has not come back in time.
 
-// leaseExpiresAt returns when a lease expires. If the leader was suspended, the time counts from its resumption,
+// leaseExpiresAt returns when a lease expires. If the leader was frozen, the time counts from its resumption,
 // because it couldn't receive heartbeats meanwhile.
 func (l *Ledger) leaseExpiresAt(lease *lease) model.Time {
 	return max(lease.grantedAt, lease.worker.LeasesRenewedAt, l.resumedFromFreezeAt).Add(l.cfg.Fleet.LeaseDuration)
 }
 
-// reconnectDeadline returns the time after which an absent worker is no longer expected to return. It returns Never for a
-// worker that is not absent.
+// reconnectDeadline returns the time after which an absent worker is no longer expected to return. It returns Never for
+// a worker that is not absent.
 func (l *Ledger) reconnectDeadline(worker *workers.Worker) model.Time {
 	if worker.IsAttached || !worker.IsAttachedOrMayReturn {
 		return model.Never

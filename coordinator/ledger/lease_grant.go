@@ -15,8 +15,8 @@ import (
 //  3. offerWorkerToStage prefers an existing batch, such as a retry, and otherwise cuts a new one.
 //  4. grantBatch (lease_issue.go) creates the lease and emits the Grant order.
 //
-// Most events affect only one worker, so a step normally visits just the workers that were passed to markWorkerForLeaseOffer. It
-// makes a fleet pass, which visits all available workers, only if a batch may have become available to any of them.
+// Most events affect only one worker, so a step normally visits just the workers that were passed to
+// markWorkerForLeaseOffer. It visits all available workers only if a batch may have become available to any of them.
 //
 // Workers use credit-based flow control: each announces how many more leases it will accept. A busy worker may still
 // have credit, so that a short batch is already queued there when a slot becomes free. Workers with GPUs are offered
@@ -45,7 +45,8 @@ func (l *Ledger) grantLeases() {
 	l.workersToOfferLeases = l.workersToOfferLeases[:0]
 }
 
-// grantLeasesToMarkedWorkers grants as many leases as possible to the workers that this step has woken.
+// grantLeasesToMarkedWorkers grants as many leases as possible to the workers that markWorkerForLeaseOffer has marked
+// in this step.
 func (l *Ledger) grantLeasesToMarkedWorkers() {
 	for _, worker := range l.workersToOfferLeases {
 		// Offer new work to the workers without GPUs first, unless a stream's driver is about to reclaim its slot here.
@@ -61,13 +62,14 @@ func (l *Ledger) grantLeasesToMarkedWorkers() {
 	}
 }
 
-// mustLetFreeWorkersGoFirst reports whether the worker could only queue new work that a free slot elsewhere might run now.
+// mustLetFreeWorkersGoFirst reports whether the worker could only queue new work that a free slot elsewhere might run
+// now.
 func (l *Ledger) mustLetFreeWorkersGoFirst(worker *workers.Worker) bool {
 	return worker.Availability() == workers.QueueOnly && l.needsOfferToAllWorkers
 }
 
-// grantLeasesToCPUWorkers grants as many leases as possible to the free slots of workers without GPUs. Only new work calls for
-// this search, because every free slot has already been offered the older work.
+// grantLeasesToCPUWorkers grants as many leases as possible to the free slots of workers without GPUs. Only new work
+// calls for this search, because every free slot has already been offered the older work.
 func (l *Ledger) grantLeasesToCPUWorkers() {
 	for {
 		grantedAny := false
@@ -103,7 +105,7 @@ func (l *Ledger) grantOneLeasePerWorker() {
 		for worker := range l.fleet.WorkersWithAvailability(availability) {
 			if granted := l.tryGrantLease(worker); !granted {
 				if availability == workers.QueueOnly {
-					return // skip the remaining busy workers; each is woken when one of its leases ends
+					return // skip the remaining busy workers; each is offered work when one of its leases ends
 				}
 				continue
 			}
@@ -148,8 +150,8 @@ const (
 	offerNeedsFreeSlot                          // it has a batch, which can't be queued at the busy worker
 )
 
-// offerWorkerInFairShareOrder offers the worker to one job after another, and returns the batch to lease. A job whose next
-// batch needs more capacity than is free may reserve the worker, so that smaller batches don't starve it.
+// offerWorkerInFairShareOrder offers the worker to one job after another, and returns the batch to lease. A job whose
+// next batch needs more capacity than is free may reserve the worker, so that smaller batches don't starve it.
 func (l *Ledger) offerWorkerInFairShareOrder(worker *workers.Worker) (*batch, workerOfferResult) {
 	var fallback *batch      // the first batch that yielded; it runs if no other batch of its priority does
 	var passedOverUser *user // the first user with a running job whose next batch doesn't fit here
@@ -192,14 +194,14 @@ func (l *Ledger) offerWorkerInFairShareOrder(worker *workers.Worker) (*batch, wo
 	return fallback, offerAccepted
 }
 
-// mustYieldAfterPreemption reports whether the batch must let others of its priority go first. Otherwise a whole-worker batch
-// that has just been preempted would take the worker back at once.
+// mustYieldAfterPreemption reports whether the batch must let others of its priority go first. Otherwise a whole-worker
+// batch that has just been preempted would take the worker back at once.
 func (l *Ledger) mustYieldAfterPreemption(batch *batch, worker *workers.Worker) bool {
 	return batch.needsWholeWorker() && l.now < l.loadsByWorker[worker].wholeWorkerBatchesYieldUntil
 }
 
-// maxHostSkips limits how many ready batches offerWorkerToStage skips because they are waiting for a different host. Without
-// a limit, every step would check every such batch against every idle worker.
+// maxHostSkips limits how many ready batches offerWorkerToStage skips because they are waiting for a different host.
+// Without a limit, every step would check every such batch against every idle worker.
 const maxHostSkips = 16
 
 // offerWorkerToStage offers the worker to a stage. If the stage accepts, it may have cut a new batch for the worker.

@@ -10,10 +10,10 @@ import (
 
 // Workers report how long each attempt has waited for a network link. That time says nothing about the batch or
 // its worker, and a smaller batch or a second attempt would only send more bytes. So batch sizes, speculation and
-// rebalances are based on an attempt's total time minus its link wait.
+// rebalances are based on an attempt's total time minus its network wait.
 
-// significantNetworkWaitDivisor sets the threshold at which a job's network links matter (job.hasSignificantNetworkWait): an
-// attempt must have spent a tenth of its time waiting for a link.
+// significantNetworkWaitDivisor sets the threshold at which a job's network links matter
+// (job.hasSignificantNetworkWait): an attempt must have spent a tenth of its time waiting for a link.
 const significantNetworkWaitDivisor = 10
 
 // networkWaitReport is the latest report of how long a lease has waited for a network link.
@@ -41,15 +41,15 @@ func sharedNetworkWaitTime(wait *workpb.NetworkWait) time.Duration {
 	return 0
 }
 
-// estimatedNetworkWait returns an upper estimate of how long a lease has waited for a network link. If the job's attempts
-// are known to wait for links, the estimate includes the time since the latest report, up to two heartbeats.
+// estimatedNetworkWait returns an upper estimate of how long a lease has waited for a network link. If the job's
+// attempts are known to wait for links, the estimate includes the time since the latest report, up to two heartbeats.
 func (ls *lease) estimatedNetworkWait(at model.Time) time.Duration {
-	linkWait := networkWaitTime(ls.networkWait.total)
+	waited := networkWaitTime(ls.networkWait.total)
 	if ls.batch.stage.job.hasSignificantNetworkWait {
 		unreportedSince := cmp.Or(ls.networkWait.reportedAt, ls.startedAt, ls.grantedAt)
-		linkWait += min(at.Sub(unreportedSince), 2*ls.worker.HeartbeatInterval)
+		waited += min(at.Sub(unreportedSince), 2*ls.worker.HeartbeatInterval)
 	}
-	return min(linkWait, ls.runningTime(at))
+	return min(waited, ls.runningTime(at))
 }
 
 // ageExcludingNetworkWait returns a lease's age, minus the time that it may have spent waiting for a link. The age

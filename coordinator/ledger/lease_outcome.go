@@ -191,7 +191,7 @@ func (l *Ledger) handleFailedOutcome(lease *lease, outcome *workpb.Outcome) {
 		l.handleUnreachableShuffle(lease, outcome)
 	case handedBack && elapsed > 0:
 		l.endLease(lease, endStopped, "")
-	case handedBack || lease.wasAdoptedAfterEnding: // the failure of a readopted lease has already been counted
+	case handedBack || lease.wasAdoptedAfterEnding: // its failure was counted when the lease first ended
 		l.endLease(lease, endReturned, "")
 	case outcome.Class == model.ClassExpired && lease.batch.isAtMostOnce():
 		// The worker has lost the output of the only attempt that the batch may make.

@@ -129,8 +129,8 @@ func (l *Ledger) checkEligibility(batch *batch, worker *workers.Worker) placemen
 
 // checkWorkerLoad returns why a worker's current load or state leaves no capacity for a batch, or placement.OK.
 //
-// checkForPreferredWorker calls it for other workers. To avoid infinite recursion, it must therefore use nothing that leads
-// back there, such as checkWorkerSuitability or shouldShareExistingSlot.
+// checkForPreferredWorker calls it for other workers. To avoid infinite recursion, it must therefore use nothing that
+// leads back there, such as checkWorkerSuitability or shouldShareExistingSlot.
 func (l *Ledger) checkWorkerLoad(batch *batch, worker *workers.Worker) placement.Reason {
 	if r := l.checkSlotsForDeclaredMemory(batch, worker); r.Kind != placement.OK {
 		return r

@@ -143,8 +143,8 @@ func (l *Ledger) needsOnlyFreeSlots(batch *batch, worker *workers.Worker) bool {
 	return false
 }
 
-// isPreemptingToPlanFutile reports whether preempting would only get a new job planned. Planning needs one slot, but the
-// job's first step may need more than the candidates can free.
+// isPreemptingToPlanFutile reports whether preempting would only get a new job planned. Planning needs one slot, but
+// the job's first step may need more than the candidates can free.
 func (l *Ledger) isPreemptingToPlanFutile(waiting *stage, worker *workers.Worker, candidates []*lease) bool {
 	job := waiting.job
 	if waiting.plan != nil {

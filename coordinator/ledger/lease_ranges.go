@@ -7,7 +7,8 @@ import (
 // This file decides which parts of a stage's input may be leased now, whatever the worker. Work without a lease is
 // either a ready batch, which has already been cut, or a range of free positions. Two bounds restrict both kinds:
 //
-//   - Positions below stage.heldBackAfterFailoverUpTo may still be leased by the previous leader, so they wait for its workers.
+//   - Positions below stage.heldBackAfterFailoverUpTo may still be leased by the previous leader, so they wait for its
+//     workers.
 //   - Positions beyond lastAllowedBatchStart would take the stage too far ahead of whatever consumes its output.
 
 // peekNextBatch returns the stage's next batch to lease, or nil. It cuts nothing: a free range is represented by a
@@ -65,8 +66,8 @@ func (l *Ledger) inLeasableRange(batch *batch) bool {
 // inputsFitInLease reports whether the stage's inputs are few and small enough to be sent in a lease.
 func (s *stage) inputsFitInLease() bool { return !s.awaitsInputSpill && !s.hasTooManyInputs }
 
-// unorderedUnreadFactor is the factor by which MaxUnreadResultOutputs is raised for an unordered result. Such a result needs
-// a higher limit: the outputs that follow a slow batch count as unread even after they have been sent.
+// unorderedUnreadFactor is the factor by which MaxUnreadResultOutputs is raised for an unordered result. Such a result
+// needs a higher limit: the outputs that follow a slow batch count as unread even after they have been sent.
 const unorderedUnreadFactor = 50
 
 // noStartablePosition is less than every position.

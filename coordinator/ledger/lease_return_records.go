@@ -31,7 +31,8 @@ func (l *Ledger) reclaimReturnedRecords(lease *lease, returnedFrom int64) {
 		return
 	}
 
-	// Don't free the positions of a duplicate lease. Its batch is already dropped, and other batches own the positions.
+	// Don't free the positions of a speculated lease. Its batch is already dropped, and other batches own the
+	// positions.
 	if lease.hasSpeculativeAttempts {
 		batch.to = at
 		return

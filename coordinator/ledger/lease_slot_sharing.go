@@ -54,8 +54,8 @@ func (b *batch) mayShareSlot() bool { return b.stage.sharesSlots() && !b.needsWh
 // owner).
 func (ls *lease) sharesSlot() bool { return ls.slots == slotSharerSlots }
 
-// shouldShareExistingSlot reports whether a batch should run as a slot sharer instead of taking a slot on a worker. That
-// is the case if the worker already has a slot owner that can take the batch, or if the stage has enough such slot
+// shouldShareExistingSlot reports whether a batch should run as a slot sharer instead of taking a slot on a worker.
+// That is the case if the worker already has a slot owner that can take the batch, or if the stage has enough such slot
 // owners elsewhere.
 func (l *Ledger) shouldShareExistingSlot(batch *batch, worker *workers.Worker) bool {
 	if !batch.mayShareSlot() {

@@ -16,7 +16,7 @@ import (
 //
 // speculateOnStragglers searches periodically. For each worker with a free slot, chooseStraggler finds the batch with
 // the largest gain, and startSpeculativeAttempt frees that batch's range so that it is cut and leased again. The
-// original lease keeps running as a duplicate: a lease that no longer owns its batch, but whose outcome can still win.
+// original lease keeps running as a speculated lease, which no longer owns its batch, but whose outcome can still win.
 
 const (
 	// minSpeculationInterval and maxSpeculationInterval bound the time between searches for stragglers.
@@ -56,7 +56,7 @@ func (l *Ledger) speculateOnStragglers() {
 		}
 	}
 
-	// After a suspension, leases only appear to be slow, because their progress reports are still unread.
+	// After a freeze of the leader, leases only appear to be slow, because their progress reports are still unread.
 	if !l.hasJustResumedFromFreeze() {
 		for _, stage := range stages {
 			l.cancelStalledStragglers(stage)
@@ -128,8 +128,8 @@ func (l *Ledger) startSpeculativeAttempt(batch *batch, worker *workers.Worker) {
 	l.requeueJob(stage.job)
 }
 
-// detachStragglerLease separates a running lease from its batch, and turns the lease into a duplicate. The lease's
-// outcome still counts if it is the first to arrive for the range.
+// detachStragglerLease separates a running lease from its batch, and adds the lease to the stage's speculatedLeases.
+// The lease's outcome still counts if it is the first to arrive for the range.
 func (l *Ledger) detachStragglerLease(batch *batch) {
 	batch.lease.hasSpeculativeAttempts = true
 	batch.lease.recordLostCalls()
@@ -146,15 +146,15 @@ func (l *Ledger) timeWithoutProgress(lease *lease) time.Duration {
 }
 
 // chooseStraggler returns the running batch for which a speculative attempt on a worker would save the most time. It
-// returns nil if no batch is worth it, or if there are already too many duplicate leases.
+// returns nil if no batch is worth it, or if there are already too many speculated leases.
 func (l *Ledger) chooseStraggler(worker *workers.Worker, stages []*stage, fleetSlots int) (best *batch) {
-	duplicateCount := 0
+	speculatedCount := 0
 	maxSaved := time.Duration(0)
 	for _, stage := range stages {
 		if stage.role == roleMerge || stage.isAtMostOnce() {
 			continue
 		}
-		duplicateCount += len(stage.speculatedLeases)
+		speculatedCount += len(stage.speculatedLeases)
 		for _, span := range stage.batches.List {
 			batch := span.Value
 			if saved := l.timeSavedBySpeculation(batch, worker); saved > maxSaved {
@@ -164,7 +164,7 @@ func (l *Ledger) chooseStraggler(worker *workers.Worker, stages []*stage, fleetS
 		}
 	}
 
-	if duplicateCount >= max(1, fleetSlots/speculativeSlotsDivisor) {
+	if speculatedCount >= max(1, fleetSlots/speculativeSlotsDivisor) {
 		return nil
 	}
 	return best
@@ -221,7 +221,7 @@ func (l *Ledger) timeSavedBySpeculation(batch *batch, worker *workers.Worker) ti
 		// The batch would be cut into parts, one for each free slot.
 		rerunTime /= time.Duration(1 + l.fleet.FreeSlots)
 	}
-	// Add the link time, because a new attempt would have to fetch the input again.
+	// Add the network wait, because a new attempt would have to fetch the input again.
 	rerunTime += batch.estimatedDuration(worker) - batch.estimatedComputeTime(worker)
 
 	isGainTooSmall := remaining < minSpeculationInterval || float64(remaining) < l.cfg.SpeculationFactor*float64(rerunTime)
@@ -241,7 +241,7 @@ func (l *Ledger) isBatchOversized(batch *batch, worker *workers.Worker, duration
 	return end-batch.from < (batch.to-batch.from)/2
 }
 
-// estimatedRemainingTime estimates a lease's remaining time, excluding link time.
+// estimatedRemainingTime estimates a lease's remaining time, excluding the network wait.
 func (l *Ledger) estimatedRemainingTime(lease *lease) time.Duration {
 	age := lease.ageExcludingNetworkWait(l.now)
 	bySpeed := lease.batch.estimatedComputeTime(lease.worker) - age

@@ -25,13 +25,13 @@ const speedSmoothingWeight = 0.3
 func (e *speedEstimate) recordMeasurement(worker *workers.Worker, positions model.Position, computeTime, networkWait model.Duration) {
 	const minSeconds = 1e-6 // avoids dividing by zero
 	measured := float64(positions) / max(computeTime.Seconds(), minSeconds)
-	linkSeconds := networkWait.Seconds() / float64(max(positions, 1))
+	networkSeconds := networkWait.Seconds() / float64(max(positions, 1))
 
 	if e.byWorker == nil { // the first measurement
 		e.byWorker = map[model.WorkerID]float64{}
-		e.networkSecondsPerPosition = linkSeconds
+		e.networkSecondsPerPosition = networkSeconds
 	}
-	e.networkSecondsPerPosition += speedSmoothingWeight * (linkSeconds - e.networkSecondsPerPosition)
+	e.networkSecondsPerPosition += speedSmoothingWeight * (networkSeconds - e.networkSecondsPerPosition)
 
 	smooth := func(old float64) float64 {
 		if old == 0 {

@@ -30,11 +30,11 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 	stage := job.openStageAt(done.Stage)
 
 	slotTime := outcome.Elapsed.AsDuration()
-	linkSlotTime := networkWaitTime(outcome.NetworkWait)
+	networkSlotTime := networkWaitTime(outcome.NetworkWait)
 	if lease != nil {
 		l.endLease(lease, endReported, "")
 		slotTime = lease.slotTime(slotTime)
-		linkSlotTime = lease.slotTime(linkSlotTime)
+		networkSlotTime = lease.slotTime(networkSlotTime)
 		if lease.passesSlotsToStreamDriver() {
 			l.reserveSlotsForDriver(lease)
 		}
@@ -73,8 +73,8 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 	case model.KindDeadLetter:
 		job.unloggedSlotTime.Bisected += slotTime
 	default:
-		job.unloggedSlotTime.Useful += slotTime - linkSlotTime
-		job.unloggedSlotTime.NetworkWait += linkSlotTime
+		job.unloggedSlotTime.Useful += slotTime - networkSlotTime
+		job.unloggedSlotTime.NetworkWait += networkSlotTime
 		l.recordSuccessfulAttempt(stage, lease, worker, outcome)
 	}
 
@@ -160,7 +160,7 @@ func (l *Ledger) logRangeDoneAndAdvanceJob(stage *stage, worker *workers.Worker,
 	l.dropStaleShuffleCopies(job)
 
 	// A stream's next batch resumes from this checkpoint. No lease from an earlier leader can therefore still be
-	// valid, so stop withholding positions for such leases.
+	// valid, so stop holding back positions for such leases.
 	if stage.role == roleStream {
 		stage.factsRequiredByLeases = l.state.FactCount
 		stage.heldBackAfterFailoverUpTo = 0

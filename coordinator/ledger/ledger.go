@@ -25,7 +25,7 @@ type Ledger struct {
 	leaderTerm          model.Term
 	now                 model.Time
 	seed                uint64
-	resumedFromFreezeAt model.Time    // when the leader last resumed after a suspension
+	resumedFromFreezeAt model.Time    // when the leader last resumed after a freeze
 	totalIdleSlotTime   time.Duration // the total idle time of all slots
 	nextLeaseRecallAt   model.Time    // when queued leases may next be recalled
 	nextSpeculationAt   model.Time    // the time of the next search for stragglers
@@ -37,8 +37,8 @@ type Ledger struct {
 	needsOfferToAllWorkers      bool              // a batch may have become available to any worker
 	workersAwaitedAfterFailover map[model.WorkerID]bool
 	failoverGraceEndsAt         model.Time // when the wait for the previous leader's workers ends
-	// inheritedAtMostOnceAttempts lists the attempts whose start an earlier leader has logged. It is kept until the grace period
-	// ends.
+	// inheritedAtMostOnceAttempts lists the attempts whose start an earlier leader has logged. It is kept until the
+	// grace period ends.
 	inheritedAtMostOnceAttempts []*facts.RangeStarted
 	pools                       []*pool // sorted by compareLeastSpecialized
 	// latestWorkerPerLabelSet holds the most recently attached worker for each set of labels, oldest first.
@@ -207,7 +207,7 @@ func (l *Ledger) beginStep(at model.Time, seed uint64) {
 	l.initialDecision = Decision{}
 	l.lastNotifiedJob = 0
 
-	// A step that comes much later than its timer means that the leader was suspended. Use max because a timer may
+	// A step that comes much later than its timer means that the leader was frozen. Use max because a timer may
 	// be set in the past.
 	dueAt := max(l.timers.nextFireTime(), l.now)
 	if l.cfg.LeaderFreezeThreshold > 0 && at.Sub(dueAt) > l.cfg.LeaderFreezeThreshold {
@@ -222,8 +222,8 @@ func (l *Ledger) beginStep(at model.Time, seed uint64) {
 	l.seed = seed
 }
 
-// hasJustResumedFromFreeze reports whether the leader has just resumed after a suspension. The workers' progress reports and
-// outcomes may then still be unread.
+// hasJustResumedFromFreeze reports whether the leader has just resumed after a freeze. The workers' progress reports
+// and outcomes may then still be unread.
 func (l *Ledger) hasJustResumedFromFreeze() bool {
 	return l.resumedFromFreezeAt > 0 && l.now < l.resumedFromFreezeAt.Add(l.cfg.Fleet.LeaseDuration)
 }

@@ -28,8 +28,7 @@ const (
 	// poolStallTimeout is how long a pool may take to start a worker. After that, other pools are asked for workers
 	// too.
 	poolStallTimeout = time.Minute
-	// maxRememberedLabelSets limits how many sample workers the ledger remembers. It keeps one sample for each set of
-	// labels.
+	// maxRememberedLabelSets limits the length of Ledger.latestWorkerPerLabelSet.
 	maxRememberedLabelSets = 256
 	// maxExpectedPoolSlots limits how many future slots from pools are counted when batches are sized.
 	maxExpectedPoolSlots = 64
@@ -53,7 +52,7 @@ type pool struct {
 	workerToReplace   string // see chooseWorkerToReplace; as of the pool's last report
 }
 
-// newPool returns a pool whose sample is the latest worker with the given labels, if there has been one.
+// newPool returns a pool whose lastAttachedWorker is the latest worker with the given labels, if there has been one.
 func (l *Ledger) newPool(report *pb.Pool, labels map[string]string) *pool {
 	p := &pool{Pool: report, labels: labels, lacksWorkersSince: model.Never}
 	for _, worker := range l.latestWorkerPerLabelSet {

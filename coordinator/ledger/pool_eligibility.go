@@ -13,7 +13,7 @@ import (
 
 // This file decides whether the workers that a pool would start could run a batch. Because those workers don't exist
 // yet, the ledger applies its usual checks to a hypothetical worker, which it derives from the pool's declaration and
-// from a sample: the pool's most recently attached worker. It also assumes that a pool's workers are alike, so a batch
+// from the pool's most recently attached worker. It also assumes that a pool's workers are alike, so a batch
 // that one of them is unable to run usually rules out the whole pool.
 
 // checkPoolEligibility returns why a pool's new workers could not run a batch, or placement.OK. A failure on one worker
@@ -129,7 +129,7 @@ func (l *Ledger) hypotheticalPoolWorker(p *pool, stage *stage) *workers.Worker {
 	worker.Processors = sample.Processors
 	worker.MemoryBytes = sample.MemoryBytes
 	worker.GPUs = p.gpusPerWorker()
-	// Trust the sample worker's GPUs over the pool's declaration, because all workers of a pool are alike.
+	// Trust the last worker's GPUs over the pool's declaration, because all workers of a pool are alike.
 	if p.Name != "" {
 		worker.GPUs = sample.GPUs
 	}
@@ -142,7 +142,7 @@ func (l *Ledger) hypotheticalPoolWorker(p *pool, stage *stage) *workers.Worker {
 	return worker
 }
 
-// recordLatestWorkerForLabels remembers a newly attached worker as the sample for all workers with the same labels.
+// recordLatestWorkerForLabels remembers a newly attached worker as the model for all workers with the same labels.
 func (l *Ledger) recordLatestWorkerForLabels(worker *workers.Worker) {
 	hasSameLabels := func(other *workers.Worker) bool { return maps.Equal(other.Labels, worker.Labels) }
 	l.latestWorkerPerLabelSet = slices.DeleteFunc(l.latestWorkerPerLabelSet, hasSameLabels)

@@ -145,8 +145,8 @@ func (l *Ledger) countLeasableNewBatches(stage *stage, maxCount int) (n int) {
 	return n
 }
 
-// leasesWantedForRemainingWork returns how many slots a job's remaining work justifies: that work divided by the time that
-// each slot should work. There is no estimate of the work until a batch of the stage has finished. Until then, one
+// leasesWantedForRemainingWork returns how many slots a job's remaining work justifies: that work divided by the time
+// that each slot should work. There is no estimate of the work until a batch of the stage has finished. Until then, one
 // long-running batch is taken as evidence that every batch is worth a slot.
 func (l *Ledger) leasesWantedForRemainingWork(stage *stage, activity stageActivity, at model.Time) float64 {
 	switch {
@@ -207,9 +207,9 @@ func (s *stage) meanBatchDuration() time.Duration {
 	return s.durable.TotalBatchTime / time.Duration(max(s.durable.BatchCount, 1))
 }
 
-// leasesUsableUnderRateLimit returns how many leases a stage's rate limits can keep busy: the duration of a call, divided by
-// the interval between two calls. The measured duration includes waiting for permits, so it is ignored while a
-// call is waiting.
+// leasesUsableUnderRateLimit returns how many leases a stage's rate limits can keep busy: the duration of a call,
+// divided by the interval between two calls. The measured duration includes waiting for permits, so it is ignored while
+// a call is waiting.
 func (s *stage) leasesUsableUnderRateLimit(activity stageActivity) float64 {
 	maxLeases := math.Inf(1)
 	for step, limiter := range s.job.stepRateLimiters {

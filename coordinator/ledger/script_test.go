@@ -50,7 +50,7 @@ type harness struct {
 
 func newHarness(t *testing.T) *harness {
 	h := &harness{t: t, logID: 1, cfg: ledger.DefaultConfig(), leases: map[string]*workpb.Lease{}, sessionsByWorker: map[model.WorkerID]model.SessionID{}}
-	// Turn off the detection of suspended leaders, because scripts skip ahead in time without ticks.
+	// Turn off the detection of frozen leaders, because scripts skip ahead in time without ticks.
 	h.cfg.LeaderFreezeThreshold = 0
 	h.startNewTerm(state.New())
 	return h
@@ -403,7 +403,7 @@ func (h *harness) buildWorkerEvent(a scriptCommand) ledger.Event {
 			e.Progress = append(e.Progress, &workpb.Progress{Fence: h.leaseByName(name).Fence, Bytes: a.intArg("read"), Status: a.named["status"], Records: a.intArg("records"), SlowRecord: a.named["slow"], FractionDone: float32(a.intArg("share")) / 100})
 		}
 		for _, p := range e.Progress {
-			p.InputName, p.CurrentCall, p.NetworkWait = a.named["input"], parseCallItem(a), parseLinkWait(a)
+			p.InputName, p.CurrentCall, p.NetworkWait = a.named["input"], parseCallItem(a), parseNetworkWait(a)
 		}
 		if wanted := a.intArg("wants"); wanted > 0 {
 			e.Progress[0].Stream = &pb.StreamStatus{WantedSlots: uint32(wanted)}
@@ -529,7 +529,7 @@ func (h *harness) buildOutcome(a scriptCommand, name string) *workpb.Outcome {
 		records = a.intArg("records")
 	}
 	o := &workpb.Outcome{
-		Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: class, Elapsed: durationpb.New(a.durationArg("took")), NetworkWait: parseLinkWait(a),
+		Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: class, Elapsed: durationpb.New(a.durationArg("took")), NetworkWait: parseNetworkWait(a),
 		Counters: &pb.Counters{RecordsIn: records, RecordsOut: records, RecordsSkipped: a.intArg("skipped")},
 	}
 	// Simulate a faulty worker that reports this outcome under another lease's fence.
@@ -619,9 +619,9 @@ func mustParseRate(text string) *pb.Rate {
 	return rate
 }
 
-// parseLinkWait returns the link report for arguments such as "link=5s via=store". The default is the link to the
+// parseNetworkWait returns the network wait for arguments such as "link=5s via=store". The default is the link to the
 // coordinator.
-func parseLinkWait(a scriptCommand) *workpb.NetworkWait {
+func parseNetworkWait(a scriptCommand) *workpb.NetworkWait {
 	if a.named["link"] == "" {
 		return nil
 	}

@@ -18,8 +18,8 @@ import (
 // counts the records that had to be passed to the user's code more than once. Its batches may also end before they
 // reach the end of their range; see stage_early_stop.go.
 
-// userCallTraits returns the plan's description of how the stage calls the user's code, or nil if the stage makes no such
-// calls.
+// userCallTraits returns the plan's description of how the stage calls the user's code, or nil if the stage makes no
+// such calls.
 func (s *stage) userCallTraits() *workpb.CallTraits {
 	if !s.runsPlanSteps() {
 		return nil
@@ -63,11 +63,11 @@ func (s *stage) batchesCanEndEarly() bool {
 	return s.userCallTraits().GetMayStop() && s.hasRecordBasedPositions() && !model.HasIndivisibleBatches(s.plan)
 }
 
-// callWindowTimeoutDivisor limits a batch's window for starting calls to a quarter of its time limit.
+// callWindowTimeoutDivisor limits a batch's time for starting new calls to a quarter of its timeout.
 const callWindowTimeoutDivisor = 4
 
-// timeLimitForNewCalls returns how long a batch may keep starting new calls, or 0 for no limit. The duration is chosen so
-// that the batch ends well before its time limit.
+// timeLimitForNewCalls returns how long a batch may keep starting new calls, or 0 for no limit. The duration is chosen
+// so that the batch ends well before its time limit.
 func (l *Ledger) timeLimitForNewCalls(batch *batch, worker *workers.Worker) time.Duration {
 	stage := batch.stage
 	if batch.kind != model.KindProcess || !stage.isSizedByCallTime() || !stage.batchesCanEndEarly() {
@@ -99,9 +99,9 @@ func (s *stage) maxBatchSizeForRowLimit(slots int) model.Position {
 	return model.Position(max(min(size, float64(s.durable.PositionCount)), 1))
 }
 
-// lastPositionNeededForLimit returns the last position that may have to be processed to satisfy a LIMIT. Once the finished
-// batches have enough results, only the gaps between these batches still have to be processed. The result is also never
-// past a bad record that would fail the job.
+// lastPositionNeededForLimit returns the last position that may have to be processed to satisfy a LIMIT. Once the
+// finished batches have enough results, only the gaps between these batches still have to be processed. The result is
+// also never past a bad record that would fail the job.
 func (s *stage) lastPositionNeededForLimit() model.Position {
 	durable := s.durable
 	last := s.durable.PositionCount

@@ -56,16 +56,16 @@ func (l *Ledger) recordBatchCost(stage *stage, lease *lease, o *workpb.Outcome) 
 	costs.latestCost = costModel.CostEstimate
 }
 
-// batchTiming returns a successful batch's timing, without the time for loading code and waiting for a link.
+// batchTiming returns a successful batch's timing, without the time for loading code and waiting for the network.
 func (s *stage) batchTiming(lease *lease, outcome *workpb.Outcome) batching.BatchTiming {
 	seeking := outcome.SeekTime.AsDuration()
-	// The wait for the link may overlap the seeking and the loading, so subtract them to avoid counting time twice.
-	onLink := max(networkWaitTime(outcome.NetworkWait)-seeking-outcome.LoadTime.AsDuration(), 0)
+	// The network wait may overlap the seeking and the loading, so subtract them to avoid counting time twice.
+	networkWait := max(networkWaitTime(outcome.NetworkWait)-seeking-outcome.LoadTime.AsDuration(), 0)
 	stoppedWithoutFailure := outcome.EarlyStop != nil && outcome.EarlyStop.Failure == nil
 	timing := batching.BatchTiming{
 		From:                       model.Position(outcome.Range.From),
 		PositionCount:              model.Position(outcome.Range.To - outcome.Range.From),
-		RunTime:                    elapsedExcludingProcessStart(outcome) - seeking - onLink,
+		RunTime:                    elapsedExcludingProcessStart(outcome) - seeking - networkWait,
 		SeekTime:                   seeking,
 		RateLimitAndRetryTime:      outcome.RetryTime.AsDuration(),
 		ReturnedUnprocessedRecords: stoppedWithoutFailure || outcome.ReturnedFrom > 0,

@@ -25,8 +25,8 @@ func (s *stage) readsUpstreamRecords() bool {
 	return s.runsPlanSteps() && model.ReadsUpstreamRecords(s.plan)
 }
 
-// hasRecordBasedPositions reports whether the stage's positions refer to records, either in the source or in the outputs of
-// earlier stages.
+// hasRecordBasedPositions reports whether the stage's positions refer to records, either in the source or in the
+// outputs of earlier stages.
 func (s *stage) hasRecordBasedPositions() bool { return s.readsSource() || s.readsUpstreamRecords() }
 
 // readsShufflePartitions reports whether the stage's batches are ranges of partitions.
@@ -84,8 +84,8 @@ func (j *job) sumStageInputs(index int) (input batching.ExchangeInput, count int
 // limit is above MaxOutputsReadPerStage, because merges may still reduce the number of outputs.
 const maxMeasuredOutputs = 1 << 22
 
-// recordStageInputSizes records the size of a stage's inputs. If the stage reads too many outputs, failOrRequeueJob later
-// fails the job.
+// recordStageInputSizes records the size of a stage's inputs. If the stage reads too many outputs, failOrRequeueJob
+// later fails the job.
 func (l *Ledger) recordStageInputSizes(stage *stage) {
 	input, count := stage.job.sumStageInputs(stage.index)
 	stage.upstreamReads = model.StageReads(stage.job.Plan, stage.index)

@@ -12,8 +12,8 @@ import (
 // the slots that it can't use, so that a worker seldom has to return to a stage after it has unloaded that stage's
 // tables.
 
-// oldestOpenStage returns the job's oldest open stage. For a stream or a commit, which always run alone, this is the only
-// open stage.
+// oldestOpenStage returns the job's oldest open stage. For a stream or a commit, which always run alone, this is the
+// only open stage.
 func (j *job) oldestOpenStage() *stage { return j.openStages[0] }
 
 // openStageAt returns the open stage whose leases have the given stage number in their ranges, or nil.
@@ -47,8 +47,8 @@ func (j *job) findReadyBatch(match func(*batch) bool) *batch {
 // stageForRange returns the open stage that a range belongs to, or nil. The range's job must be live.
 func (l *Ledger) stageForRange(r model.Range) *stage { return l.liveJobs[r.Job].openStageAt(r.Stage) }
 
-// releaseEndedAndStartNextStages releases the scheduling state of the stages that have ended, and sets it up for each stage that has
-// newly opened.
+// releaseEndedAndStartNextStages releases the scheduling state of the stages that have ended, and sets it up for each
+// stage that has newly opened.
 func (l *Ledger) releaseEndedAndStartNextStages(job *job, ended ...*stage) {
 	job.openStages = slices.DeleteFunc(slices.Clone(job.openStages), func(stage *stage) bool { return slices.Contains(ended, stage) })
 	for _, index := range job.OpenStages() {
@@ -71,8 +71,8 @@ func (l *Ledger) cancelAllBatches(job *job, reason string) {
 	}
 }
 
-// offerWorkerToJob returns the job's next batch for a worker, from the first open stage that has one. The search also ends
-// at a stage that has work but needs a free slot for it, so that a later stage doesn't overtake that stage.
+// offerWorkerToJob returns the job's next batch for a worker, from the first open stage that has one. The search also
+// ends at a stage that has work but needs a free slot for it, so that a later stage doesn't overtake that stage.
 func (l *Ledger) offerWorkerToJob(job *job, worker *workers.Worker) (*batch, workerOfferResult) {
 	for _, stage := range l.stagesInOfferOrder(job, worker) {
 		if !stage.isSchedulable {

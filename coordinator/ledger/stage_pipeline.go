@@ -104,8 +104,8 @@ func (l *Ledger) extendConsumerInput(stage *stage) {
 	}
 }
 
-// stagesCompletedAlongWith takes a stage that has just ended. It returns that stage, and the other stages of the same pipeline
-// that are now complete too.
+// stagesCompletedAlongWith takes a stage that has just ended. It returns that stage, and the other stages of the same
+// pipeline that are now complete too.
 func (j *job) stagesCompletedAlongWith(ended *stage) []*stage {
 	if !ended.inPipeline() {
 		return []*stage{ended}
@@ -192,8 +192,8 @@ func (l *Ledger) maxBatchPositions(stage *stage) model.Position {
 	return model.Position(min(math.Ceil(recordsPerBatch/stage.outputRecordsPerPosition()), maxSizeEstimate))
 }
 
-// producerBackpressureLimit applies backpressure to a producer. It returns the last position at which the producer may start
-// a batch, or noStartablePosition. A producer never has to wait while its consumer is out of work.
+// producerBackpressureLimit applies backpressure to a producer. It returns the last position at which the producer may
+// start a batch, or noStartablePosition. A producer never has to wait while its consumer is out of work.
 func (l *Ledger) producerBackpressureLimit(producer, consumer *stage) model.Position {
 	produced, consumed := producer.durable, consumer.durable
 	targetRecords := consumer.pipeline.targetQueueRecords
@@ -222,8 +222,8 @@ func (l *Ledger) producerBackpressureLimit(producer, consumer *stage) model.Posi
 	return produced.PositionCount
 }
 
-// workerGroupForScheduling returns the group of workers to which a job is offered. The argument is the job's first open stage
-// that has a batch to lease.
+// workerGroupForScheduling returns the group of workers to which a job is offered. The argument is the job's first open
+// stage that has a batch to lease.
 func (j *job) workerGroupForScheduling(first *stage) *workerGroup {
 	if j.findStage(func(stage *stage) bool { return stage.isSchedulable && stage.group != first.group }) == nil {
 		return first.group

@@ -8,22 +8,22 @@ import (
 
 // If an exchange is small, the stages before and after it get few batches. That works well only if their run time
 // is proportional to their input size. A costly query, such as a fuzzy join, breaks this assumption, and can be
-// recognized only while it runs. The ledger then rebalances the stage: it stops the costly batches, and cuts their
+// recognized only while it runs. The ledger then rebalances the stage: it stops the slow batches, and cuts their
 // ranges again into enough batches for the idle slots.
 
 const (
-	// slowForSizeTargetFactor sets the running time at which a batch counts as costly. That time is
+	// slowForSizeTargetFactor sets the running time at which a batch counts as slow for its size. That time is
 	// slowForSizeTargetFactor times Config.TargetDuration, plus one more Config.TargetDuration for every
 	// Config.InitialMaxBytes bytes of the batch's input.
 	slowForSizeTargetFactor = 3
-	// minRebalanceParts is the minimum number of new batches for each costly batch that is stopped. With fewer, cutting
+	// minRebalanceParts is the minimum number of new batches for each slow batch that is stopped. With fewer, cutting
 	// again would not make up for the lost work.
 	minRebalanceParts = 2
 )
 
-// splitSlowBatchesOverIdleSlots stops a stage's batches, and cuts their ranges into smaller batches that use all slots. It does so
-// if slots are idle while most of the stage runs much longer than its size suggests. A stage is rebalanced at most
-// once.
+// splitSlowBatchesOverIdleSlots stops a stage's batches, and cuts their ranges into smaller batches that use all slots.
+// It does so if slots are idle while most of the stage runs much longer than its size suggests. A stage is rebalanced
+// at most once.
 func (l *Ledger) splitSlowBatchesOverIdleSlots(stage *stage) {
 	if !stage.isBatchCountLimitedByShuffle() || stage.job.IsPaused || stage.job.user.isAtQuota() {
 		return
@@ -63,7 +63,7 @@ func (l *Ledger) splitSlowBatchesOverIdleSlots(stage *stage) {
 	l.requeueJob(stage.job)
 }
 
-// isBatchCountLimitedByShuffle reports whether the stage's number of batches is limited by the size of an exchange.
+// isBatchCountLimitedByShuffle reports whether the stage's number of batches is limited by the size of a shuffle.
 func (s *stage) isBatchCountLimitedByShuffle() bool {
 	if !s.runsPlanSteps() || s.wasRebalanced || s.runsUserCode() {
 		return false
@@ -71,7 +71,8 @@ func (s *stage) isBatchCountLimitedByShuffle() bool {
 	return s.canCutAtAnyRecord() && (s.inputSizes.IsSortedByKey || model.HasKeySortedOutput(s.plan))
 }
 
-// isBatchSlowForItsSize reports whether a batch has run, without a failure, for much longer than its size would suggest.
+// isBatchSlowForItsSize reports whether a batch has run, without a failure, for much longer than its size would
+// suggest.
 func (l *Ledger) isBatchSlowForItsSize(batch *batch) bool {
 	if batch.phase != batchLeased || batch.lease.isQueued() {
 		return false

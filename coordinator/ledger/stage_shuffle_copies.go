@@ -107,7 +107,6 @@ type unclaimedShuffleCopy struct {
 	kind model.LeaseKind
 }
 
-// recordUnclaimedShuffleCopy remembers that an ended lease may have left a copy with its partner.
 func (j *job) recordUnclaimedShuffleCopy(lease *lease) {
 	wroteNoObject := model.IsSuccess(lease.outcome.GetClass()) && lease.outcome.Output.GetObject() == ""
 	if lease.shufflePartner != nil && !wroteNoObject {
@@ -116,18 +115,20 @@ func (j *job) recordUnclaimedShuffleCopy(lease *lease) {
 	}
 }
 
-// keepAndRepairShuffleCopy keeps the partner's copy of an accepted output, and repairs the output if a copy is already lost.
+// keepAndRepairShuffleCopy keeps the partner's copy of an accepted output, and repairs the output if a copy is already
+// lost.
 func (l *Ledger) keepAndRepairShuffleCopy(job *job, o *workpb.Outcome) {
 	if o.Output.GetPartner() == nil {
 		return
 	}
 	fence := model.FenceFromProto(o.Fence)
-	job.unclaimedShuffleCopies = slices.DeleteFunc(job.unclaimedShuffleCopies, func(c unclaimedShuffleCopy) bool { return c.Fence == fence })
+	isAccepted := func(c unclaimedShuffleCopy) bool { return c.Fence == fence }
+	job.unclaimedShuffleCopies = slices.DeleteFunc(job.unclaimedShuffleCopies, isAccepted)
 	l.uploadOutputIfCopyLost(o.Output) // the partner may have died since it acknowledged the copy
 }
 
-// dropStaleShuffleCopies deletes the copies of attempts that can no longer win. Their producers can't be relied on to do
-// that, because they may be dead.
+// dropStaleShuffleCopies deletes the copies of attempts that can no longer win. Their producers can't be relied on to
+// do that, because they may be dead.
 func (l *Ledger) dropStaleShuffleCopies(job *job) {
 	undecided := job.unclaimedShuffleCopies[:0]
 	for _, c := range job.unclaimedShuffleCopies {
@@ -140,8 +141,8 @@ func (l *Ledger) dropStaleShuffleCopies(job *job) {
 	job.unclaimedShuffleCopies = undecided
 }
 
-// repairWorkerShuffleCopies checks the outputs that name a worker. It is called when the worker is gone, and also when it
-// attaches, because it may be a new process, or a survivor that has missed an order.
+// repairWorkerShuffleCopies checks the outputs that name a worker. It is called when the worker is gone, and also when
+// it attaches, because it may be a new process, or a survivor that has missed an order.
 func (l *Ledger) repairWorkerShuffleCopies(id model.WorkerID) {
 	for _, job := range l.state.Jobs {
 		if job.Phase.HasEnded() {
@@ -155,8 +156,8 @@ func (l *Ledger) repairWorkerShuffleCopies(id model.WorkerID) {
 	}
 }
 
-// uploadOutputIfCopyLost asks for the remaining copy of an output to be uploaded, if the other one is lost. If both are lost,
-// the output may be in the store already, so only a reader can tell whether the job must restart.
+// uploadOutputIfCopyLost asks for the remaining copy of an output to be uploaded, if the other one is lost. If both are
+// lost, the output may be in the store already, so only a reader can tell whether the job must restart.
 func (l *Ledger) uploadOutputIfCopyLost(o *workpb.Output) {
 	if producer := l.attachedShuffleServer(o.ShuffleServer); producer != nil && l.mayHaveLostShuffleCopies(o.Partner) {
 		l.emit(RepairOutput{Worker: producer.ID, Session: producer.Session, Object: o.Object})
@@ -175,8 +176,9 @@ func (l *Ledger) attachedShuffleServer(server *workpb.ShuffleServer) *workers.Wo
 	return worker
 }
 
-// mayHaveLostShuffleCopies reports whether a shuffle server is forgotten, dead, or replaced by a new process. It is also true
-// for a worker that drains or refuses copies, which may discard those whose outputs have not been accepted yet.
+// mayHaveLostShuffleCopies reports whether a shuffle server is forgotten, dead, or replaced by a new process. It is
+// also true for a worker that drains or refuses copies, which may discard those whose outputs have not been accepted
+// yet.
 func (l *Ledger) mayHaveLostShuffleCopies(server *workpb.ShuffleServer) bool {
 	worker := l.fleet.Get(model.WorkerID(server.GetWorker()))
 	if worker == nil || !worker.IsAttachedOrMayReturn || worker.IsDead(l.now) {

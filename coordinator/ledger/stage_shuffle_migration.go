@@ -92,9 +92,9 @@ func (l *Ledger) wasGrantedAfterMigration(lease *lease, m *outputMigration) bool
 	return m.hasEnded && lease.fence.Term == l.leaderTerm && lease.fence.LeaseNumber > m.lastLeaseNumberAtEnd
 }
 
-// requestOutputMigrations sends a job's unanswered migration requests. It gives up on shuffle servers that are dead, or have
-// been silent for one lease duration. It reschedules itself until the wait is over, because an order is lost when its
-// session breaks.
+// requestOutputMigrations sends a job's unanswered migration requests. It gives up on shuffle servers that are dead, or
+// have been silent for one lease duration. It reschedules itself until the wait is over, because an order is lost when
+// its session breaks.
 func (l *Ledger) requestOutputMigrations(job *job) {
 	for _, m := range job.outputMigrations {
 		switch worker := l.fleet.Get(m.worker); {

@@ -19,8 +19,8 @@ import (
 // batches are preempted first.
 const driverPreemptionWaitFactor = 2
 
-// streamDriverReservation is a set of slots on a worker that is reserved for a stream's next driver lease. The reservation
-// lasts until the worker is next offered leases.
+// streamDriverReservation is a set of slots on a worker that is reserved for a stream's next driver lease. The
+// reservation lasts until the worker is next offered leases.
 type streamDriverReservation struct {
 	job       *job
 	slotCount int
@@ -34,9 +34,9 @@ func (s *stage) driverLease() *lease {
 	return s.batches.List[0].Value.lease
 }
 
-// passesSlotsToStreamDriver reports whether the slots of a successful lease should be reserved for the next driver lease of
-// its job. Besides driver leases, this applies to the planning lease of a job that replaces a stream, because the
-// planning may have run in the old stream's slot.
+// passesSlotsToStreamDriver reports whether the slots of a successful lease should be reserved for the next driver
+// lease of its job. Besides driver leases, this applies to the planning lease of a job that replaces a stream, because
+// the planning may have run in the old stream's slot.
 func (ls *lease) passesSlotsToStreamDriver() bool {
 	return ls.isStreamDriver() || ls.kind == model.KindPlan && ls.batch.stage.job.Settings.ReplacedJob != 0
 }
@@ -122,8 +122,8 @@ func (l *Ledger) outranksStreamDriver(job, stream *job) bool {
 	return hasWaitedLong && job.user.runningSlots < stream.user.runningSlots
 }
 
-// isStarvedByStreamDrivers reports whether a batch would never get a slot on a worker, because streams' drivers occupy all
-// slots and the batch can't displace any driver.
+// isStarvedByStreamDrivers reports whether a batch would never get a slot on a worker, because streams' drivers occupy
+// all slots and the batch can't displace any driver.
 func (l *Ledger) isStarvedByStreamDrivers(batch *batch, worker *workers.Worker) bool {
 	job := batch.stage.job
 	wouldYield := func(lease *lease) bool {

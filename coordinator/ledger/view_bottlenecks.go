@@ -12,11 +12,10 @@ import (
 )
 
 // This file collects the measurements from which package bottleneck diagnoses why a job is slow. While a stage runs,
-// its meter records its finished batches and what it waits for. When the stage ends, saveStageBottlenecks keeps the
-// diagnosis, and slowReasons combines that with the open stages. Nothing is logged, so measuring begins again after a
-// failover.
+// its bottleneckMetrics record its finished batches and what it waits for. When the stage ends, saveStageBottlenecks
+// keeps the diagnosis, and slowReasons combines that with the open stages. Nothing is logged, so measuring begins again
+// after a failover.
 
-// initBottleneckMetrics begins to measure a stage.
 func (s *stage) initBottleneckMetrics() {
 	s.bottleneckMetrics = bottleneck.StageMetrics{Plan: s.job.Plan, Limits: s.limits}
 	if s.runsPlanSteps() && !s.commitsOutput() {
@@ -116,7 +115,8 @@ func (ls *lease) toBottleneckSample(to model.Position, records int64, workTime m
 	return sample
 }
 
-// withStageBottlenecks analyses why an open stage is slow, and returns these findings combined with the earlier findings.
+// withStageBottlenecks analyses why an open stage is slow, and returns these findings combined with the earlier
+// findings.
 func (l *Ledger) withStageBottlenecks(earlier bottleneck.Findings, stage *stage, at model.Time) bottleneck.Findings {
 	job := stage.job
 	if stage.bottleneckMetrics.IsTooBriefToDiagnose(at) {

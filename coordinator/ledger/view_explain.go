@@ -98,8 +98,8 @@ func (l *Ledger) countBatchesByWait(stage *stage) batchWaitCounts {
 	return counts
 }
 
-// mayBeBlockedByResultReader reports whether a slow reader of the result is the only possible reason why the stage's free
-// positions are not leased.
+// mayBeBlockedByResultReader reports whether a slow reader of the result is the only possible reason why the stage's
+// free positions are not leased.
 func (l *Ledger) mayBeBlockedByResultReader(stage *stage) bool {
 	if stage.inPipeline() {
 		return stage.consumerStage() == nil && l.lastAllowedBatchStart(stage) < 0
@@ -111,8 +111,8 @@ func (l *Ledger) mayBeBlockedByResultReader(stage *stage) bool {
 // for a worker. Its second choice is a stage that waits for anything except its own running leases.
 func (l *Ledger) stageToExplain(job *job) *stage {
 	if job.oldestOpenStage().inPipeline() {
-		isWithheld := func(stage *stage) bool { return stage.heldBackAfterFailoverUpTo > 0 }
-		return cmp.Or(job.firstSchedulableStage(), job.findStage(isWithheld), l.bottleneckStage(job))
+		isHeldBack := func(stage *stage) bool { return stage.heldBackAfterFailoverUpTo > 0 }
+		return cmp.Or(job.firstSchedulableStage(), job.findStage(isHeldBack), l.bottleneckStage(job))
 	}
 
 	waits := func(stage *stage) bool {
@@ -121,7 +121,7 @@ func (l *Ledger) stageToExplain(job *job) *stage {
 	return cmp.Or(job.firstSchedulableStage(), job.findStage(waits), job.oldestOpenStage())
 }
 
-// leasedBatchCount returns the number of the stage's leases, not counting duplicates from speculative execution.
+// leasedBatchCount returns the number of the stage's leases, not counting its speculatedLeases.
 func (s *stage) leasedBatchCount() int { return s.leaseCount - len(s.speculatedLeases) }
 
 // stageAwaitsInputs reports whether the given stage exists, reads the outputs of other stages, and has not begun.

@@ -26,7 +26,7 @@ func (l *Ledger) buildLeaseViews(leases []*lease, limit int, at model.Time) []pl
 		batch := lease.batch
 		expected := batch.estimatedDuration(lease.worker)
 		// Estimate how much longer the lease will wait for a network link.
-		linkWaitLeft := max(expected-batch.estimatedComputeTime(lease.worker)-networkWaitTime(lease.networkWait.total), 0)
+		networkWaitLeft := max(expected-batch.estimatedComputeTime(lease.worker)-networkWaitTime(lease.networkWait.total), 0)
 		views[i] = placement.LeaseView{
 			Fence:              lease.fence,
 			Worker:             lease.worker.ID,
@@ -37,7 +37,7 @@ func (l *Ledger) buildLeaseViews(leases []*lease, limit int, at model.Time) []pl
 			SlowCallRecordName: lease.slowRecord,
 			Age:                max(at, l.now).Sub(lease.grantedAt),
 			ExpectedDuration:   expected,
-			TimeLeft:           l.estimatedRemainingTime(lease) + linkWaitLeft,
+			TimeLeft:           l.estimatedRemainingTime(lease) + networkWaitLeft,
 			IsQueued:           lease.isQueued(),
 			Progress:           lease.lastProgress,
 		}

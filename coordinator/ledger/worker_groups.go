@@ -38,10 +38,10 @@ type workerGroup struct {
 	// hadCPUMember is true once a worker without GPUs has joined.
 	hadCPUMember              bool
 	leaseCapacity             int    // how many leases the ready members can run at once
-	capacityComputedAtVersion uint64 // the fleet's ReadySetVersion when leaseCapacity was computed
+	capacityComputedAtVersion uint64 // the fleet's ReadyWorkersVersion when leaseCapacity was computed
 
 	shufflePartnersByWorker   map[model.WorkerID]*workers.Worker // see assignPartners
-	partnersComputedAtVersion uint64                             // the fleet's ReadySetVersion when they were paired
+	partnersComputedAtVersion uint64                             // the fleet's ReadyWorkersVersion when they were paired
 }
 
 // Names of processors that run programs.
@@ -50,8 +50,8 @@ const (
 	anyCommandProcessor    = commandProcessorPrefix + "*"
 )
 
-// mismatchesPlanningRole reports whether a worker has the wrong role for the group. When remote hosts help an in-process worker,
-// each group is either only for that worker (the planning worker) or only for the hosts.
+// mismatchesPlanningRole reports whether a worker has the wrong role for the group. When remote hosts help an
+// in-process worker, each group is either only for that worker (the planning worker) or only for the hosts.
 func (g *workerGroup) mismatchesPlanningRole(worker *workers.Worker) bool {
 	return g.planningWorkerName != "" && g.isForPlanningWorker != (string(worker.ID) == g.planningWorkerName)
 }
@@ -88,7 +88,8 @@ func hasProcessor(worker *workers.Worker, name string) bool {
 	return strings.HasPrefix(name, commandProcessorPrefix) && slices.Contains(worker.Processors, anyCommandProcessor)
 }
 
-// acquireWorkerGroup returns the group for a stage, and creates it if necessary. The caller must call releaseWorkerGroup later.
+// acquireWorkerGroup returns the group for a stage, and creates it if necessary. The caller must call
+// releaseWorkerGroup later.
 func (l *Ledger) acquireWorkerGroup(stage *stage) *workerGroup {
 	labels := needs.Union(stage.needs.Labels, stage.job.Settings.RequiredLabels)
 	processors := stage.job.Settings.PlanningProcessors

@@ -86,8 +86,8 @@ func (s *stage) mayEvictIdleProcesses() bool {
 	return s.needs.Warm > 0 || s.needs.GPUs > 0 || s.needs.MemoryBytes > 0
 }
 
-// offerToWarmStageFirst is like offerWorkerToStage, but first serves a stage whose idle process on the worker is still within
-// its time slice.
+// offerToWarmStageFirst is like offerWorkerToStage, but first serves a stage whose idle process on the worker is still
+// within its time slice.
 func (l *Ledger) offerToWarmStageFirst(stage *stage, worker *workers.Worker) (*batch, workerOfferResult) {
 	if !stage.mayEvictIdleProcesses() || stage.role == roleStream {
 		return l.offerWorkerToStage(stage, worker)

@@ -12,8 +12,8 @@ import (
 // several slots, as it does for --cpus. However, a process with too few cores is only slower, whereas one with too
 // little memory is killed. The slots for memory are therefore never capped: the batch waits until it can have them all.
 
-// slotsForDeclaredMemory returns how many of a worker's slots hold the memory that the group's stages declare, or 0 if they
-// declare none. If the worker is too small, the result exceeds its slots.
+// slotsForDeclaredMemory returns how many of a worker's slots hold the memory that the group's stages declare, or 0 if
+// they declare none. If the worker is too small, the result exceeds its slots.
 func (g *workerGroup) slotsForDeclaredMemory(worker *workers.Worker) int {
 	// One worker of an unknown size is assumed to have room for all leases.
 	if worker.Slots == unknownWorkerCapacity {
@@ -38,8 +38,8 @@ func (g *workerGroup) estimateSlotsPerLease() int {
 	return max(slots, g.slotsForDeclaredMemory(best))
 }
 
-// checkSlotsForDeclaredMemory returns why the user's quota or the worker's streams deny a batch the slots for its memory, or
-// placement.OK. Reserving the worker would not help in either case.
+// checkSlotsForDeclaredMemory returns why the user's quota or the worker's streams deny a batch the slots for its
+// memory, or placement.OK. Reserving the worker would not help in either case.
 func (l *Ledger) checkSlotsForDeclaredMemory(batch *batch, worker *workers.Worker) placement.Reason {
 	stage := batch.stage
 	slots := stage.group.slotsForDeclaredMemory(worker)

@@ -24,8 +24,8 @@ type workerReservation struct {
 	batch      *batch // may be a placeholder for its stage's next batch
 	worker     *workers.Worker
 	reservedAt model.Time
-	// changeWorkerBackoff is how long the reservation stays before it may move to another worker. A move gives up the slots
-	// that have become free, so the backoff doubles each time, until it outlasts the leases in the way.
+	// changeWorkerBackoff is how long the reservation stays before it may move to another worker. A move gives up the
+	// slots that have become free, so the backoff doubles each time, until it outlasts the leases in the way.
 	changeWorkerBackoff time.Duration
 	// isStalled is the state when the worker was last offered leases. stalledBy lists every job that has ever stalled
 	// the reservation, or two jobs could take turns forever.

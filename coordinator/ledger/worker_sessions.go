@@ -189,7 +189,7 @@ func (l *Ledger) forgetWorker(worker *workers.Worker) {
 	l.recheckAllEligibility()
 }
 
-// markWorkerForLeaseOffer marks a worker as needing work, so that grantLeases offers it leases at the end of the step.
+// markWorkerForLeaseOffer makes grantLeases offer leases to a worker at the end of the step.
 func (l *Ledger) markWorkerForLeaseOffer(worker *workers.Worker) {
 	l.workersToOfferLeases = append(l.workersToOfferLeases, worker)
 }

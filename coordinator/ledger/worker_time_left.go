@@ -19,8 +19,8 @@ const (
 	allocationEndMargin  = time.Second
 	// freshLifetimeDivisor defines a fresh worker: a worker is fresh during the first tenth of its lifetime.
 	freshLifetimeDivisor = 10
-	// minDurationIncreaseDivisor raises the lower bound on a batch's duration by a twentieth, each time that the batch
-	// is cut off by the end of its worker.
+	// minDurationIncreaseDivisor raises the lower bound on a batch's duration by a twentieth, each time that an attempt
+	// at the batch is lost to its worker's exit.
 	minDurationIncreaseDivisor = 20
 )
 
@@ -83,8 +83,8 @@ func (b *batch) durationLowerBound(worker *workers.Worker) time.Duration {
 	return max(b.knownMinDuration, min(b.uncappedEstimatedDuration(worker), b.stage.meanBatchDuration()))
 }
 
-// recordAttemptLostToWorkerExit records an attempt that was lost because its worker left, and raises the lower bound on its
-// batch's duration to the time that the attempt had run.
+// recordAttemptLostToWorkerExit records an attempt that was lost because its worker left, and raises the lower bound on
+// its batch's duration to the time that the attempt had run.
 func (l *Ledger) recordAttemptLostToWorkerExit(lease *lease, cause leaseEndCause) {
 	batch := lease.batch
 	stage := lease.batch.stage

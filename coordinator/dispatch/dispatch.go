@@ -48,11 +48,11 @@ type Dispatcher struct {
 	log    Log // nil if facts are not persisted
 	shell  Shell
 
-	durableFactCount   uint64                        // how many of the ledger's facts the log has confirmed
-	unflushedOrders    []ledger.Order                // orders and callbacks that are not yet assigned to a log entry
-	pendingEntries     []pendingEntry                // sorted by entry number
-	grantsAwaitingLog  map[model.Fence]*workpb.Lease // grants that wait for the log
-	leaseCreditRefunds []ledger.CreditGranted        // credit to return to workers whose held grants were revoked
+	durableFactCount   uint64         // how many of the ledger's facts the log has confirmed
+	unflushedOrders    []ledger.Order // orders and callbacks that are not yet assigned to a log entry
+	pendingEntries     []pendingEntry // sorted by entry number
+	grantsAwaitingLog  map[model.Fence]*workpb.Lease
+	leaseCreditRefunds []ledger.CreditGranted // credit to return to workers whose unsent grants were revoked
 }
 
 // pendingEntry is a group of deferred orders that wait for the same log entry to become durable.
@@ -143,8 +143,8 @@ func (d *Dispatcher) HandleEntryDurable(number consensus.EntryNumber) {
 	}
 }
 
-// IsJobEndAwaitingLog reports whether a job has ended but its end is not yet durable, so that its cleanup has not started.
-// The shell must not retry such a job, because the cleanup would delete the retry's outputs.
+// IsJobEndAwaitingLog reports whether a job has ended but its end is not yet durable, so that its cleanup has not
+// started. The shell must not retry such a job, because the cleanup would delete the retry's outputs.
 func (d *Dispatcher) IsJobEndAwaitingLog(id model.JobID) bool {
 	endsJob := func(order ledger.Order) bool {
 		ended, ok := order.(ledger.AnnounceJobEnded)
@@ -166,7 +166,7 @@ func (d *Dispatcher) runDeferredOrder(order ledger.Order) {
 	}
 }
 
-// dispatchOrder executes an ordinary order, unless it is a grant that must wait or is obsolete, or revokes a held
+// dispatchOrder executes an ordinary order, unless it is a grant that must wait or is obsolete, or revokes an unsent
 // grant.
 func (d *Dispatcher) dispatchOrder(order ledger.Order) {
 	switch o := order.(type) {

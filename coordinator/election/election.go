@@ -10,7 +10,7 @@
 //     for writes, so it stops when the last other coordinator has left on purpose.
 //  2. A standby takes over if the leader fails its health checks and the log has stopped growing.
 //  3. An isolated leader keeps writing, and would lead forever. It therefore also records whether it hears any worker.
-//     If it hears none and fails its health checks, a standby that workers keep calling takes over.
+//     If it hears none and fails its health checks, a standby that workers keep dialing takes over.
 //
 // Invariants, which the simulator's setup Elections checks:
 //
@@ -32,7 +32,7 @@ import (
 const (
 	// LeaderSilenceTimeout is how long the leader may neither write to the log nor pass a health check.
 	LeaderSilenceTimeout = 3 * consensus.HeartbeatInterval
-	// leaderIsolationTimeout is how long workers must keep calling a standby before the leader counts as isolated. A
+	// leaderIsolationTimeout is how long workers must keep dialing a standby before the leader counts as isolated. A
 	// worker that is redirected, for example to a new leader, needs less time to attach and to appear in the log.
 	leaderIsolationTimeout = 5 * time.Second
 )
@@ -53,8 +53,8 @@ type FailureDetector struct {
 	lastHealthyAt         time.Duration
 	lastHealthCheckFailed bool
 
-	// Workers have been calling the standby from firstAttachAttemptAt to lastAttachAttemptAt, while the leader had no
-	// workers.
+	// Workers have been trying to attach to the standby from firstAttachAttemptAt to lastAttachAttemptAt, while the
+	// leader had no workers.
 	firstAttachAttemptAt, lastAttachAttemptAt time.Duration
 }
 
@@ -66,8 +66,8 @@ func (d *FailureDetector) RecordHealthCheck(now time.Duration, passed bool) {
 	}
 }
 
-// RecordWorkerAttachAttempt records that a worker has tried to attach to the standby. The argument logged comes from the
-// standby's replica of the state.
+// RecordWorkerAttachAttempt records that a worker has tried to attach to the standby. The argument logged comes from
+// the standby's replica of the state.
 func (d *FailureDetector) RecordWorkerAttachAttempt(now time.Duration, logged state.LeaderLiveness) {
 	continuesCalls := d.lastAttachAttemptAt > 0 && now-d.lastAttachAttemptAt < leaderIsolationTimeout
 	if !continuesCalls || !logged.LacksWorkers {
@@ -91,7 +91,8 @@ func (d *FailureDetector) JudgeLeader(now, logSilence time.Duration, logged stat
 	return LeaderHealthy
 }
 
-// CoordinatorPeerChange is the latest thing that a coordinator has learned about other coordinators from outside the log's facts.
+// CoordinatorPeerChange is the latest thing that a coordinator has learned about other coordinators from outside the
+// log's facts.
 type CoordinatorPeerChange int
 
 const (

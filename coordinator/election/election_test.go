@@ -7,7 +7,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
-// The leader keeps writing but fails its health checks, and workers call the standby at the given seconds.
+// The leader keeps writing but fails its health checks, and workers dial the standby at the given seconds.
 func TestFailureDetector_LeaderIsIsolatedOnlyIfWorkersKeepDialingStandby(t *testing.T) {
 	for name, c := range map[string]struct {
 		calls             []time.Duration

@@ -60,11 +60,11 @@ const (
 	renameLog
 )
 
-func newLog(s store.Store, options Options, naming logRenameMode) *Log {
+func newLog(s store.Store, options Options, renameMode logRenameMode) *Log {
 	config := consensus.Config{
 		WriterAddress:            options.WriterAddress,
 		MinBytesBetweenSnapshots: options.MinBytesBetweenSnapshots,
-		RenameLog:                naming == renameLog,
+		RenameLog:                renameMode == renameLog,
 	}
 	if config.MinBytesBetweenSnapshots <= 0 {
 		config.MinBytesBetweenSnapshots = defaultMinBytesBetweenSnapshots
@@ -155,8 +155,8 @@ func (l *Log) RequestLeadership(term consensus.Term) {
 	l.signalReady()
 }
 
-// TakeOverIfLogUnchanged is like RequestLeadership for the next term, but ends with Deposed if the log has grown since it was
-// last read.
+// TakeOverIfLogUnchanged is like RequestLeadership for the next term, but ends with Deposed if the log has grown since
+// it was last read.
 func (l *Log) TakeOverIfLogUnchanged() {
 	l.machine.TakeOverIfLogUnchanged()
 	l.signalReady()

@@ -22,7 +22,7 @@ type node struct {
 	facts            []string
 	isLeader         bool
 	lastDurableEntry consensus.EntryNumber
-	notifications    []consensus.Notification // all news except Facts
+	notifications    []consensus.Notification // all notifications except Facts
 }
 
 func openNode(t *testing.T, s store.Store, name string) *node {

@@ -49,7 +49,7 @@ func AppendOffline(ctx context.Context, s store.Store, buildFacts func() ([][]by
 }
 
 // openAsLeader begins a new term in an existing log. The caller closes the log.
-func openAsLeader(ctx context.Context, s store.Store, naming logRenameMode) (*Log, error) {
+func openAsLeader(ctx context.Context, s store.Store, renameMode logRenameMode) (*Log, error) {
 	executor := storeOrderExecutor{store: s}
 	firstEntry, snapshots, err := executor.listLog(ctx, consensus.ListLog{})
 	if err != nil {
@@ -59,7 +59,7 @@ func openAsLeader(ctx context.Context, s store.Store, naming logRenameMode) (*Lo
 		return nil, errors.New("there is none in this store")
 	}
 
-	l := newLog(s, Options{WriterAddress: "restored"}, naming)
+	l := newLog(s, Options{WriterAddress: "restored"}, renameMode)
 	l.RequestLeadership(0)
 	err = l.advanceUntil(ctx, func(n consensus.Notification) bool {
 		_, leads := n.(consensus.BecameLeader)

@@ -73,10 +73,11 @@ type SizeRequest struct {
 	// DownstreamCapacity caps a batch of calls, in positions. A batch of this size already produces as many results as
 	// the next stage can take. 0 means no limit.
 	DownstreamCapacity model.Position
-	// UnassignedPositions counts the positions that belong to no batch yet. Slots is how many batches could run at a time.
+	// UnassignedPositions counts the positions that belong to no batch yet. Slots is how many batches could run at a
+	// time.
 	UnassignedPositions model.Position
 	Slots               int
-	// InputStillGrowing means that an earlier stage of a pipeline will add to the free positions.
+	// InputStillGrowing means that an earlier stage of a pipeline will add to the unassigned positions.
 	InputStillGrowing bool
 	// PositionsPerSecond is the worker's speed, or 0 while it is unknown.
 	PositionsPerSecond float64

@@ -63,14 +63,15 @@ type BatchTiming struct {
 	// RunTime is how long the batch ran after it had found its first record. SeekTime is how long it took to find
 	// that record.
 	RunTime, SeekTime time.Duration
-	// RateLimitAndRetryTime is the part of RunTime in which calls waited for a rate limit or were retried, and CallTime is the
-	// part spent in a step that is called for each record. They overlap, and neither is ever a fixed cost.
+	// RateLimitAndRetryTime is the part of RunTime in which calls waited for a rate limit or were retried, and CallTime
+	// is the part spent in a step that is called for each record. They overlap, and neither is ever a fixed cost.
 	RateLimitAndRetryTime, CallTime time.Duration
-	// ReturnedUnprocessedRecords means that the batch reached its time limit, TimeLimitForNewCalls, and gave its remaining records
+	// ReturnedUnprocessedRecords means that the batch reached its TimeLimitForNewCalls, and gave its remaining records
 	// back.
 	ReturnedUnprocessedRecords bool
 	TimeLimitForNewCalls       time.Duration
-	// PredatesSlowStartReset means that the batch was cut before the latest ResetSlowStart, so it must not make batches grow.
+	// PredatesSlowStartReset means that the batch was cut before the latest ResetSlowStart, so it must not make batches
+	// grow.
 	PredatesSlowStartReset bool
 }
 
@@ -83,16 +84,16 @@ const (
 	// To keep overhead low, a batch should run at least minRunToSeekRatio times as long as it takes to find its first
 	// record.
 	minRunToSeekRatio = 10
-	// callTimeLimitMultiple sets the time limit of a batch. Once a batch has run this many times as long as expected, it
-	// gives its remaining records back.
+	// callTimeLimitMultiple sets the time limit of a batch. Once a batch has run this many times as long as expected,
+	// it gives its remaining records back.
 	callTimeLimitMultiple = 2
 	// A compressed file is not split if processing it takes at most wholeFileTargetMultiple times the target duration
 	// of a batch.
 	wholeFileTargetMultiple = 30
 	// minBatchSeconds is the minimum duration to which batches shrink toward the end of a stage.
 	minBatchSeconds = 0.005
-	// minTimeLimitForNewCalls is the shortest time limit that TimeLimitForNewCalls returns. It keeps a brief stall of the worker
-	// from ending a batch early.
+	// minTimeLimitForNewCalls is the shortest time limit that TimeLimitForNewCalls returns. It keeps a brief stall of
+	// the worker from ending a batch early.
 	minTimeLimitForNewCalls = 100 * time.Millisecond
 
 	// An invocation gets a batch of its own if it takes at least minIsolatedCallSeconds, which is much more than a
@@ -102,7 +103,7 @@ const (
 	maxIsolatedCalls          = 100_000
 )
 
-// RecordBatch updates the window and the speed with the timing of a finished batch.
+// RecordBatch updates the slow-start window and the speed with the timing of a finished batch.
 func (c *CallBatchSizer) RecordBatch(t BatchTiming) {
 	size := float64(t.PositionCount)
 	seconds := max(t.RunTime.Seconds(), minMeasuredSeconds)
@@ -168,7 +169,8 @@ func (c *CallBatchSizer) desiredSize(cfg *Config, req SizeRequest) float64 {
 	return req.sizeAdjustedForFixedCost(speed*c.targetBatchSeconds(cfg), minSize)
 }
 
-// capAndRoundToCalls caps a size by the request's limits and the window, and rounds it down to a whole number of calls.
+// capAndRoundToCalls caps a size by the request's limits and the slow-start window, and rounds it down to a whole
+// number of calls.
 func (c *CallBatchSizer) capAndRoundToCalls(size float64, req SizeRequest) model.Position {
 	if c.Settings.GetOneCall() {
 		return model.Position(c.positionsPerCall())
@@ -257,8 +259,8 @@ func (c *CallBatchSizer) shouldKeepFileWhole(size model.Position, cfg *Config, r
 	return float64(size) <= wholeFileTargetMultiple*regularSize
 }
 
-// TimeLimitForNewCalls returns the time limit of the batch [from, to). After running for this long, the batch starts no more
-// calls.
+// TimeLimitForNewCalls returns the time limit of the batch [from, to). After running for this long, the batch starts no
+// more calls.
 func (c *CallBatchSizer) TimeLimitForNewCalls(l *Layout, from, to model.Position, cfg *Config, cost CostEstimate) time.Duration {
 	if c.positionsPerSecond() == 0 {
 		return minTimeLimitForNewCalls

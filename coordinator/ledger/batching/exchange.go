@@ -17,7 +17,8 @@ type ExchangeInput struct {
 	// PartitionedBytes is the number of input bytes that are divided among the batches. BroadcastBytes is the number of
 	// input bytes that every batch reads in full.
 	PartitionedBytes, BroadcastBytes int64
-	// IsSortedByKey means that the input is sorted by key, so each batch reads a block of every output of the earlier stage.
+	// IsSortedByKey means that the input is sorted by key, so each batch reads a block of every output of the earlier
+	// stage.
 	IsSortedByKey bool
 }
 

@@ -16,8 +16,8 @@ import (
 //
 //  1. CostModel estimates the fixed cost by comparing a worker's smaller batches with its larger ones.
 //  2. SizeRequest.sizeAdjustedForFixedCost makes a batch take several times as long as its fixed cost.
-//  3. SizeRequest.batchEndWithSizeSampling occasionally cuts a trial, which is a batch of another size, because equal batches can't show
-//     whether a fixed cost has appeared or disappeared.
+//  3. SizeRequest.batchEndWithSizeSampling occasionally cuts a trial, which is a batch of another size, because equal
+//     batches can't show whether a fixed cost has appeared or disappeared.
 
 const (
 	// A batch should take fixedCostMultiple times its fixed cost. Toward the end of a stage, it may shrink to
@@ -177,13 +177,14 @@ func (m *sampleMean) standardError() float64 {
 	return relativeTimingError * m.seconds / math.Sqrt(m.count)
 }
 
-// maxSizeForEvenFinish returns the size to which batches shrink toward the end of a stage, so that all slots finish together.
+// maxSizeForEvenFinish returns the size to which batches shrink toward the end of a stage, so that all slots finish
+// together.
 func (req SizeRequest) maxSizeForEvenFinish() float64 {
 	return math.Ceil(float64(req.UnassignedPositions) / float64(2*max(req.Slots, 1)))
 }
 
-// sizeAdjustedForFixedCost returns the size of the next batch in positions. The arguments are the sizes that the speed alone
-// suggests for the middle of a stage, and for its last batches.
+// sizeAdjustedForFixedCost returns the size of the next batch in positions. The arguments are the sizes that the speed
+// alone suggests for the middle of a stage, and for its last batches.
 func (req SizeRequest) sizeAdjustedForFixedCost(midStageSize, minTailSize float64) float64 {
 	midStageSize = max(midStageSize, req.Cost.sizeForSeconds(req.Cost.SecondsToAmortizeFixedCost()))
 	minTailSize = max(minTailSize, req.Cost.sizeForSeconds(minFixedCostMultiple*req.Cost.FixedSeconds))
@@ -194,10 +195,12 @@ func (req SizeRequest) sizeAdjustedForFixedCost(midStageSize, minTailSize float6
 	return min(midStageSize, max(req.maxSizeForEvenFinish(), minTailSize))
 }
 
-// batchEndWithSizeSampling returns the end of a batch that starts at from. The function endFor turns a size into an end, and
-// applies all other limits. Most batches get the given size, but one in costModelBatches is a trial. A trial is smaller
-// if possible, and larger if batches are down to a single call, row group or file.
-func (req SizeRequest) batchEndWithSizeSampling(from model.Position, size float64, endFor func(size float64) model.Position) model.Position {
+// batchEndWithSizeSampling returns the end of a batch that starts at from. The function endFor turns a size into an
+// end, and applies all other limits. Most batches get the given size, but one in costModelBatches is a trial. A trial
+// is smaller if possible, and larger if batches are down to a single call, row group or file.
+func (req SizeRequest) batchEndWithSizeSampling(
+	from model.Position, size float64, endFor func(size float64) model.Position,
+) model.Position {
 	end := endFor(size)
 	maxSize := req.maxSizeForEvenFinish()
 	if req.InputStillGrowing {

@@ -31,10 +31,10 @@ type Layout struct {
 	totalBytes              int64            // the total size of the fragments; 0 if they have no size
 	estimatedRowGroups      int              // how many row groups there would be if all had the size of the largest
 	positionUnit            workpb.Unit
-	writesShuffleOutput     bool // the outputs go into an exchange
+	writesShuffleOutput     bool
 
-	// fixedBatchesPerFragment holds the number of batches for each fragment, if the user has fixed the size or number of
-	// batches. 0 means that the fragment joins the previous batch. The slice is nil if batches are sized by measured
+	// fixedBatchesPerFragment holds the number of batches for each fragment, if the user has fixed the size or number
+	// of batches. 0 means that the fragment joins the previous batch. The slice is nil if batches are sized by measured
 	// speed.
 	fixedBatchesPerFragment []int32
 	positionsPerBatch       int64 // positions per batch, if the user has fixed the records per batch
@@ -154,8 +154,8 @@ func (l *Layout) FirstAndLastSplit(from, to model.Position) []*workpb.Split {
 	return l.Splits(from, to)
 }
 
-// NextAllowedBatchStart returns the first position at or after p where a batch may start. Without a fixed batch size, that
-// is never inside a row group.
+// NextAllowedBatchStart returns the first position at or after p where a batch may start. Without a fixed batch size,
+// that is never inside a row group.
 func (l *Layout) NextAllowedBatchStart(p model.Position) model.Position {
 	if p <= 0 || p >= l.PositionCount() {
 		return p

@@ -91,8 +91,8 @@ func (l *Layout) maxFilesPerBatch() int64 {
 	return int64(l.cutPolicy.GetMaxFiles())
 }
 
-// groupFragmentsIntoBatches groups neighbouring fragments into batches of about equal size. MaxFilesPerBatch may force more
-// batches than requested.
+// groupFragmentsIntoBatches groups neighbouring fragments into batches of about equal size. The cut policy's MaxFiles
+// may force more batches than requested.
 func (l *Layout) groupFragmentsIntoBatches() {
 	requested := max(l.cutPolicy.GetSize(), 1)
 	var batches, files int64 // the number of batches so far, and of files in the latest batch

@@ -21,16 +21,17 @@ const (
 	// exchange, blocks grow by up to this factor, so that their number stays below softMaxShuffleBlocks.
 	shuffleBlockSizeTolerance = 4
 	softMaxShuffleBlocks      = 1_900_000
-	// guessedConsumersMargin is the factor by which Config.MinShuffleBlocksSavedByMerge is raised if the number of consumers
-	// is only a guess. On a small fleet, there are fewer consumers than guessed, so a merge saves less than expected.
+	// guessedConsumersMargin is the factor by which Config.MinShuffleBlocksSavedByMerge is raised if the number of
+	// consumers is only a guess. On a small fleet, there are fewer consumers than guessed, so a merge saves less than
+	// expected.
 	guessedConsumersMargin = 128
 	// minProducerBatches is the number of producer batches that even a small input may have. It lets the slots of a
 	// small machine finish together.
 	minProducerBatches = 8
 )
 
-// balancedShuffleParallelism returns a number n such that n producers and n consumers divide the given bytes into blocks of
-// ShuffleBlockBytes.
+// balancedShuffleParallelism returns a number n such that n producers and n consumers divide the given bytes into
+// blocks of ShuffleBlockBytes.
 func (cfg *Config) balancedShuffleParallelism(bytes float64) int64 {
 	return int64(max(math.Ceil(math.Sqrt(bytes/float64(cfg.ShuffleBlockBytes))), 1))
 }
@@ -50,8 +51,8 @@ func (l *Layout) minShuffleProducerSize(cfg *Config, req SizeRequest) model.Posi
 	return model.Position(math.Ceil(minSize))
 }
 
-// PlanOutputMerges decides which keyed outputs of a stage should be merged before the exchange is read. The outputs in each
-// returned range become one output. No range overlaps the excluded positions.
+// PlanOutputMerges decides which keyed outputs of a stage should be merged before the exchange is read. The outputs in
+// each returned range become one output. No range overlaps the excluded positions.
 //
 // The answer must not depend on the fleet, so that every leader gets the same answer. Consumers compute their bounds
 // from the outputs, so a new leader must not merge outputs after an earlier leader has started their consumers.
@@ -117,6 +118,6 @@ func groupOutputsForMerge(
 	return groups, outputsSaved
 }
 
-// OverflowSafeOutputBytes returns the size of an output. It caps the size that the worker has reported, so that sums can't
-// overflow.
+// OverflowSafeOutputBytes returns the size of an output. It caps the size that the worker has reported, so that sums
+// can't overflow.
 func OverflowSafeOutputBytes(o *workpb.Output) int64 { return min(o.GetBytes(), 1<<40) }

@@ -11,7 +11,6 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// TestPositionSet_AgreesWithSliceOfBools checks PositionSet against a simple model, a slice of booleans.
 func TestPositionSet_AgreesWithSliceOfBools(t *testing.T) {
 	const width = 40
 	for seed := range uint64(300) {

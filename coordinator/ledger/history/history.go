@@ -38,7 +38,7 @@ type Attempt struct {
 	startedAt                model.Time
 	recordsOnTimeline        int64 // how many records the timeline has counted for this attempt
 	recordsCountedAt         model.Time
-	recordsReadAtUnknownTime int64 // how many records were read at unknown times; see SetRecordsReadAtUnknownTime
+	recordsReadAtUnknownTime int64 // see SetRecordsReadAtUnknownTime
 
 	hasReportedProgress bool // whether RecordCurrentItem has set inputName and currentCall
 	inputName           string
@@ -48,8 +48,8 @@ type Attempt struct {
 // HasBegun reports whether the attempt was returned by BeginAttempt, and so is not the zero value.
 func (a *Attempt) HasBegun() bool { return a.timelineRow != nil }
 
-// SetRecordsReadAtUnknownTime records how many records an attempt has already read, when it is not known when it read them. These
-// records don't count toward the rates in the timeline.
+// SetRecordsReadAtUnknownTime records how many records an attempt has already read, when it is not known when it read
+// them. These records don't count toward the rates in the timeline.
 func (a *Attempt) SetRecordsReadAtUnknownTime(records int64, now model.Time) {
 	a.recordsReadAtUnknownTime = records
 	a.recordsCountedAt = now

@@ -39,7 +39,7 @@ type itemLabel struct {
 	name, file            string
 	offset                int64
 	isRecord              bool
-	coversOnlyPartOfInput bool // the item covers only a part of the named input
+	coversOnlyPartOfInput bool
 }
 
 // item is a row in the job's table of inputs. The same type summarizes the earlier attempts at a range that
@@ -285,8 +285,8 @@ func (h *History) recordFinishedItems(o *workpb.Outcome, worker model.WorkerID) 
 	finished.addSucceeded(earlier.withLaterAttempts(latest))
 }
 
-// addItemsFromCalls adds an item for each call that a batch has reported. If the batch had earlier attempts, they are added
-// to the attempts of each item.
+// addItemsFromCalls adds an item for each call that a batch has reported. If the batch had earlier attempts, they are
+// added to the attempts of each item.
 func (f *finishedItems) addItemsFromCalls(o *workpb.Outcome, earlier item) {
 	good := max(o.Counters.GetRecordsIn()-o.Counters.GetRecordsSkipped(), 0)
 	retried := min(int64(o.RecoveredRecords), good)

@@ -149,7 +149,11 @@ func (list *timelineRows) mergeTwoRows(keep int) {
 
 func (list *timelineRows) clone() (copies timelineRows) {
 	for _, r := range *list {
-		copies = append(copies, &timelineRow{worker: r.worker, cells: slices.Clone(r.cells), hasConcurrentAttempts: r.hasConcurrentAttempts})
+		copies = append(copies, &timelineRow{
+			worker:                r.worker,
+			cells:                 slices.Clone(r.cells),
+			hasConcurrentAttempts: r.hasConcurrentAttempts,
+		})
 	}
 	return copies
 }

@@ -56,8 +56,8 @@ func IsWorkerSpecificFailure(c OutcomeClass) bool {
 	return c == ClassInputMissing || c == ClassIneligible
 }
 
-// ShouldReplaceRecordedFailure reports whether a new failure should replace the one that is recorded for a batch. It should if
-// the new failure uses up an attempt, and the recorded one was only the worker's problem.
+// ShouldReplaceRecordedFailure reports whether a new failure should replace the one that is recorded for a batch. It
+// should if the new failure uses up an attempt, and the recorded one was only the worker's problem.
 func ShouldReplaceRecordedFailure(recorded OutcomeClass, usesAttempt bool) bool {
 	return usesAttempt && IsWorkerSpecificFailure(recorded)
 }
@@ -99,7 +99,8 @@ func (r Range) Proto() *pb.Range {
 }
 
 // RangeKeptByWorker returns the part of a lease's range that its worker still processes. The worker has given back all
-// positions starting at returnedFrom. If returnedFrom is not inside the range, RangeKeptByWorker returns the whole range.
+// positions starting at returnedFrom. If returnedFrom is not inside the range, RangeKeptByWorker returns the whole
+// range.
 func RangeKeptByWorker(r *pb.Range, returnedFrom int64) *pb.Range {
 	if returnedFrom <= r.GetFrom() || returnedFrom >= r.GetTo() {
 		return r

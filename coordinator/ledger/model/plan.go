@@ -79,30 +79,30 @@ type fileListDecoder struct {
 }
 
 // readFragment overwrites f with the next fragment.
-func (r *fileListDecoder) readFragment(f *workpb.Fragment) {
-	f.Extent = r.readVarint()
-	f.SizeBytes = r.readVarint()
-	header := r.readVarint()
+func (d *fileListDecoder) readFragment(f *workpb.Fragment) {
+	f.Extent = d.readVarint()
+	f.SizeBytes = d.readVarint()
+	header := d.readVarint()
 	f.Whole = header&1 != 0
 	cutCount := header >> 1
 
 	f.Cuts = f.Cuts[:0]
-	for at := int64(0); !r.isMalformed && int64(len(f.Cuts)) < cutCount; {
-		at += r.readVarint()
+	for at := int64(0); !d.isMalformed && int64(len(f.Cuts)) < cutCount; {
+		at += d.readVarint()
 		f.Cuts = append(f.Cuts, at)
 		if len(f.Cuts) > jobspec.MaxBatches {
-			r.isMalformed = true
+			d.isMalformed = true
 		}
 	}
 }
 
-func (r *fileListDecoder) readVarint() int64 {
-	value, n := binary.Uvarint(r.rest)
+func (d *fileListDecoder) readVarint() int64 {
+	value, n := binary.Uvarint(d.rest)
 	if n <= 0 {
-		r.isMalformed = true
+		d.isMalformed = true
 		return 0
 	}
-	r.rest = r.rest[n:]
+	d.rest = d.rest[n:]
 	return int64(value)
 }
 

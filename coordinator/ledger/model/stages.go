@@ -13,8 +13,8 @@ import (
 // may also have reads, each of which brings it the outputs of earlier stages. Stage numbers begin at 1, so stage n is
 // Plan.Stages[n-1].
 
-// DividesRecordsAmongBatches reports whether a read divides its records among the batches, so that each record goes to only one
-// batch.
+// DividesRecordsAmongBatches reports whether a read divides its records among the batches, so that each record goes to
+// only one batch.
 func DividesRecordsAmongBatches(r *workpb.StageRead) bool { return !r.Mode.IsAll() }
 
 // DividesRecordsByKey reports whether a read divides its records by their keys.
@@ -37,8 +37,8 @@ func ReadsUpstreamRecords(s *workpb.StagePlan) bool {
 	return s.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS
 }
 
-// PositionsIdentifyRecords reports whether a stage's positions identify records. Only such a stage can dead-letter a single
-// bad record.
+// PositionsIdentifyRecords reports whether a stage's positions identify records. Only such a stage can dead-letter a
+// single bad record.
 func PositionsIdentifyRecords(s *workpb.StagePlan) bool {
 	return IsScanStage(s) || ReadsUpstreamRecords(s)
 }

@@ -156,8 +156,8 @@ func validatePipelineProducer(p *workpb.Plan, n int, s *workpb.StagePlan) error 
 	return nil
 }
 
-// mainInputUsesForwardMode reports whether a stage gets its main input by forwarding, in which each record goes to exactly
-// one batch. The main input is the stage's first read, which feeds its first step.
+// mainInputUsesForwardMode reports whether a stage gets its main input by forwarding, in which each record goes to
+// exactly one batch. The main input is the stage's first read, which feeds its first step.
 func mainInputUsesForwardMode(s *workpb.StagePlan) bool {
 	return len(s.Reads) > 0 && s.Reads[0].Table == "" && s.Reads[0].Mode == workpb.ReadMode_READ_MODE_FORWARD
 }

@@ -64,9 +64,9 @@ func (job *Job) mayDeadLetter() bool {
 	return allowsBad && !job.IsResultConsumedOnRead() && job.anyIncompleteStage(scansLater)
 }
 
-// ContinuesAfterFailedInvocations reports whether the job may dead-letter any number of failed program invocations, although
-// it allows no other bad records. This is the case if a stage runs a program (see workpb.Invocations), and the user has
-// set no limit on bad records.
+// ContinuesAfterFailedInvocations reports whether the job may dead-letter any number of failed program invocations,
+// although it allows no other bad records. This is the case if a stage runs a program (see workpb.Invocations), and the
+// user has set no limit on bad records.
 func (job *Job) ContinuesAfterFailedInvocations() bool {
 	hasInvocations := func(s *workpb.StagePlan) bool { return s.Invocations != nil }
 	hasNoLimit := job.BadRecordLimit().None() && job.Settings.Limits.GetMaxBad() == nil

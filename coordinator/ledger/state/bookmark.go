@@ -19,15 +19,15 @@ import (
 // bookmark about these omissions, and how jobs that share a bookmark relate to each other.
 //
 // An item is one unit of input for a program, such as a file or a value. Unlike other dead-lettered records, failed
-// items can be listed in the bookmark, so that the next run retries them. Totals are the aggregates that a bookmark
-// carries from one run to the next.
+// items can be listed in the bookmark, so that the next run retries them. A bookmark's aggregates are the totals that
+// it carries from one run to the next.
 
 // IsIncremental reports whether the job is incremental: it processes only new input, and adds to the result of
 // earlier runs with the same bookmark.
 func (job *Job) IsIncremental() bool { return job.Settings.Identity.GetIncremental() }
 
-// RetainsIncrementalDeadLetters reports whether an incremental job must not expire, because it has dead-lettered records. Later
-// runs with the same bookmark won't read these records again, so only this job has them.
+// RetainsIncrementalDeadLetters reports whether an incremental job must not expire, because it has dead-lettered
+// records. Later runs with the same bookmark won't read these records again, so only this job has them.
 func (job *Job) RetainsIncrementalDeadLetters() bool {
 	hasRecords := job.CanRetryDeadLetters() || job.hasExportableDeadLetters()
 	return job.IsIncremental() && job.Phase == PhaseDone && hasRecords && job.SupersededBy == 0
@@ -38,8 +38,8 @@ func (job *Job) hasExportableDeadLetters() bool {
 	return job.HasBadRecords() && !job.WereDeadLettersDropped() && !job.IsResultConsumedOnRead()
 }
 
-// OmittedRecordsForBookmark describes the records that an incremental job has dead-lettered, for its bookmark. It returns nil
-// if there are none, or if the job isn't kept for them.
+// OmittedRecordsForBookmark describes the records that an incremental job has dead-lettered, for its bookmark. It
+// returns nil if there are none, or if the job isn't kept for them.
 func (job *Job) OmittedRecordsForBookmark() *workpb.OmittedRecords {
 	if !job.IsIncremental() {
 		return nil
@@ -109,7 +109,7 @@ func (job *Job) failedItemRangeBounds() (bounds []int64) {
 	return job.fragmentsStartingAt(bounds)
 }
 
-// hasNonItemDeadLetters reports whether the job has bad records other than its failed items and rows of totals.
+// hasNonItemDeadLetters reports whether the job has bad records other than its failed items and rows of aggregates.
 func (job *Job) hasNonItemDeadLetters() bool {
 	failedItems := job.Stages[1].DeadLetterCounters.GetRecordsSkipped()
 	var badRecords int64
@@ -176,8 +176,8 @@ func (s *State) JobsUsingBookmark(settings *facts.JobSettings) iter.Seq[*Job] {
 	}
 }
 
-// FindResumableJobForBookmark returns an earlier, unfinished job that should be retried before a new job runs, or nil if there is
-// none. The argument holds the new job's settings. Both jobs use the same bookmark.
+// FindResumableJobForBookmark returns an earlier, unfinished job that should be retried before a new job runs, or nil
+// if there is none. The argument holds the new job's settings. Both jobs use the same bookmark.
 func (s *State) FindResumableJobForBookmark(settings *facts.JobSettings) *Job {
 	for job := range s.JobsUsingBookmark(settings) {
 		hasProgress := job.IsResumable && job.HasReusableProgress() && !job.AwaitsUploads
@@ -199,8 +199,8 @@ func (job *Job) stageChangesBookmark(index int) bool {
 	return slices.Contains(job.Plan.Bookmark.GetChangeStages(), uint32(index))
 }
 
-// stageReadsBookmarkAggregates reports whether a stage comes after the stages that update the bookmark's totals. Such a
-// stage gets all totals in every run, not only the new rows.
+// stageReadsBookmarkAggregates reports whether a stage comes after the stages that update the bookmark's aggregates.
+// Such a stage gets all aggregates in every run, not only the new rows.
 func (job *Job) stageReadsBookmarkAggregates(index int) bool {
 	bookmark := job.Plan.Bookmark
 	isThisOrLater := func(n uint32) bool { return int(n) >= index }
@@ -208,7 +208,7 @@ func (job *Job) stageReadsBookmarkAggregates(index int) bool {
 }
 
 // DeadLetteredOnlyAggregates reports whether the records that a done job has dead-lettered are rows of the bookmark's
-// totals, rather than input records.
+// aggregates, rather than input records.
 func (job *Job) DeadLetteredOnlyAggregates() bool {
 	return job.stageReadsBookmarkAggregates(job.firstRetryStage(job.Stages))
 }

@@ -16,10 +16,11 @@ func (job *Job) IsRetryingIncrementally() bool {
 	return job.IsIncremental() && job.ProgressBeforeRetry != nil
 }
 
-// NeedsFullOutputRebuild reports whether the job's output can be completed only by building it again. This is the case if
-// the job has dead-lettered records, and neither a retry nor a later run can add their rows.
+// NeedsFullOutputRebuild reports whether the job's output can be completed only by building it again. This is the case
+// if the job has dead-lettered records, and neither a retry nor a later run can add their rows.
 func (job *Job) NeedsFullOutputRebuild() bool {
-	return job.RetainsIncrementalDeadLetters() && job.CanRetryDeadLetters() && !job.canRetryIncrementally() && !job.DeadLetteredOnlyAggregates()
+	return job.RetainsIncrementalDeadLetters() && job.CanRetryDeadLetters() &&
+		!job.canRetryIncrementally() && !job.DeadLetteredOnlyAggregates()
 }
 
 // canRetryIncrementally reports whether a retry of this done job can add the rows of its dead-lettered records.

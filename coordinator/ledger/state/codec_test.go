@@ -60,7 +60,7 @@ func TestCodec_RejectsFieldsFromNewerVersion(t *testing.T) {
 		"a nested field": EncodeFact(&facts.JobAdded{Settings: &facts.JobSettings{MaxBad: withUnknownField(&facts.BadRecordLimit{})}}),
 	} {
 		if _, err := DecodeFact(b); !errors.Is(err, ErrNewerVersion) {
-			t.Errorf("a fact with %s: got %v, want ErrNewer", what, err)
+			t.Errorf("a fact with %s: got %v, want ErrNewerVersion", what, err)
 		}
 	}
 	for what, m := range map[string]*facts.Snapshot{
@@ -68,7 +68,7 @@ func TestCodec_RejectsFieldsFromNewerVersion(t *testing.T) {
 		"a nested field": {Jobs: []*facts.Job{{Stages: []*facts.Stage{withUnknownField(&facts.Stage{}), {}}}, {}}},
 	} {
 		if _, err := FromSnapshot(model.MustMarshal(m)); !errors.Is(err, ErrNewerVersion) {
-			t.Errorf("a snapshot with %s: got %v, want ErrNewer", what, err)
+			t.Errorf("a snapshot with %s: got %v, want ErrNewerVersion", what, err)
 		}
 	}
 }

@@ -6,8 +6,9 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// EndAndDiscardProgress ends a job permanently, and forgets its finished batches. The job's dead letters stay. EndAndDiscardProgress is
-// not a logged fact, so such a job may appear only in the last snapshot of a stopped coordinator.
+// EndAndDiscardProgress ends a job permanently, and forgets its finished batches. The job's dead letters stay.
+// EndAndDiscardProgress is not a logged fact, so such a job may appear only in the last snapshot of a stopped
+// coordinator.
 func (job *Job) EndAndDiscardProgress(keepsResult bool) {
 	job.IsResumable = false
 	if !job.Phase.HasEnded() {

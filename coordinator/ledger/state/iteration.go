@@ -12,17 +12,17 @@ import (
 // reads its input from the stage Before, and leaves its result in the stage After.
 //
 // All rounds of an iteration run the same stages of the plan, so neither the plan nor the state grows. As a
-// result, the same range stands for different work in each round. Each round therefore raises Job.FactCountAtLastReset, which
-// voids the leases of earlier rounds.
+// result, the same range stands for different work in each round. Each round therefore raises Job.FactCountAtLastReset,
+// which voids the leases of earlier rounds.
 
-// CurrentIterationRound returns the number of an iteration's current round, from 1. It counts the batches of the iteration's
-// last stage, which runs exactly one batch per round.
+// CurrentIterationRound returns the number of an iteration's current round, from 1. It counts the batches of the
+// iteration's last stage, which runs exactly one batch per round.
 func (job *Job) CurrentIterationRound(step *workpb.RepeatStep) uint32 {
 	return uint32(job.Stages[step.Last].PastIterationRoundTotals.BatchCount) + 1
 }
 
-// startNextIterationRound starts the next round of an iteration. The finished round's result becomes the new round's input, and
-// the round's stages are reset.
+// startNextIterationRound starts the next round of an iteration. The finished round's result becomes the new round's
+// input, and the round's stages are reset.
 func (job *Job) startNextIterationRound(step *workpb.RepeatStep, requiredFacts uint64) {
 	old := job.Stages
 	input := old[step.Before]

@@ -54,14 +54,14 @@ type Job struct {
 	// LastBatchNumber is the highest batch number at the time the job failed, was cancelled or restarted. The next run
 	// continues from this number.
 	LastBatchNumber uint32
-	// RetriedAttemptsAtJobRetry is the value of RetriedAttempts when the job was last reopened.
+	// RetriedAttemptsAtJobRetry is the value of RetriedAttempts when the job was last retried.
 	RetriedAttemptsAtJobRetry int64
 	// TimeAwaitingRetry is the total time between each end of the job and the retry that followed.
 	TimeAwaitingRetry model.Duration
 	// PauseClock is the time that the job has spent paused.
 	PauseClock PauseClock
-	// FactCountAtLastReset is the number of facts in the log at the job's latest retry, restart or new round. Leases with
-	// fewer required facts are void.
+	// FactCountAtLastReset is the number of facts in the log at the job's latest retry, restart or new round. Leases
+	// with fewer required facts are void.
 	FactCountAtLastReset uint64
 
 	Phase           Phase
@@ -102,8 +102,8 @@ type Job struct {
 	// WorkerCrashCount counts how often a worker has crashed while it ran a batch of this job and nothing else. The
 	// count is reset when the job is retried, and when a stream writes a checkpoint.
 	WorkerCrashCount uint32
-	// HasReadingClients means that a client is currently reading the result, the dead letters or the logs. ReadingClientsChangedAt is
-	// when HasReadingClients last changed, or 0 if it never has.
+	// HasReadingClients means that a client is currently reading the result, the dead letters or the logs.
+	// ReadingClientsChangedAt is when HasReadingClients last changed, or 0 if it never has.
 	HasReadingClients       bool
 	ReadingClientsChangedAt model.Time
 
@@ -112,8 +112,8 @@ type Job struct {
 	planBytes           int64 // the estimated memory use of Plan, in bytes
 }
 
-// LargeSpecFieldsObject returns a reference to the object that holds the large fields of the job's submission. It returns nil
-// if there is no such object, because EncodedSpec and EncodedUploads hold everything.
+// LargeSpecFieldsObject returns a reference to the object that holds the large fields of the job's submission. It
+// returns nil if there is no such object, because EncodedSpec and EncodedUploads hold everything.
 func (job *Job) LargeSpecFieldsObject() *workpb.OverflowObject {
 	o := job.Settings.SpecOverflow
 	if o == nil {
@@ -185,9 +185,9 @@ func (job *Job) ResultStageIndex() int {
 	return last
 }
 
-// DeliversOutputsUnordered reports whether a client gets a stage's outputs in the order in which they finish. This is never
-// the case with a LIMIT, which may discard outputs. Nor is it the case for a query, whose order may be part of its
-// answer.
+// DeliversOutputsUnordered reports whether a client gets a stage's outputs in the order in which they finish. This is
+// never the case with a LIMIT, which may discard outputs. Nor is it the case for a query, whose order may be part of
+// its answer.
 func (job *Job) DeliversOutputsUnordered(index int) bool {
 	if !job.Settings.Unordered || index == 0 || index != job.ResultStageIndex() {
 		return false
@@ -217,7 +217,7 @@ func (job *Job) LatestCheckpoint() *workpb.Output {
 	return done[len(done)-1].Value
 }
 
-// RunStartedAt is when a job was submitted, or last reopened.
+// RunStartedAt is when a job was submitted, or last retried.
 func (job *Job) RunStartedAt() model.Time { return max(job.SubmittedAt, job.LastRetriedAt) }
 
 // ClientVisibleState returns the job's state as clients see it. It can differ from the phase: a job in PhaseDone has a

@@ -44,8 +44,8 @@ func (stage *Stage) appendOutput(out *workpb.Output) (from model.Position) {
 	return from
 }
 
-// tryCoalesceAdjacentRanges joins the done ranges i and i+1 into one, if possible. The ranges must be adjacent. In addition,
-// one of them must have no output, or both outputs must be small.
+// tryCoalesceAdjacentRanges joins the done ranges i and i+1 into one, if possible. The ranges must be adjacent. In
+// addition, one of them must have no output, or both outputs must be small.
 func (stage *Stage) tryCoalesceAdjacentRanges(i int) {
 	list := stage.DoneRanges.List
 	if i < 0 || i+1 >= len(list) || list[i].To != list[i+1].From {
@@ -158,8 +158,8 @@ func (job *Job) applyResultRead(f *facts.ResultRead) error {
 	return nil
 }
 
-// coalesceDeliveredOutputs concatenates the small outputs in [from, to), which the client has already read. It also includes
-// the output just before that range.
+// coalesceDeliveredOutputs concatenates the small outputs in [from, to), which the client has already read. It also
+// includes the output just before that range.
 func (stage *Stage) coalesceDeliveredOutputs(from, to model.Position) {
 	stage.KeepsOutputsSeparate = false
 	done := &stage.DoneRanges
@@ -196,8 +196,8 @@ func (stage *Stage) dropOutputsUpTo(to model.Position) (outputs int64) {
 // that are concatenated in the ledger's state. A full inline group is moved to an object in the store.
 const MaxInlineGroupBytes = 1 << 20
 
-// canAppendToInlineOutput reports whether more data may be appended to an output: the output must be inline, and smaller than
-// MaxInlineGroupBytes.
+// canAppendToInlineOutput reports whether more data may be appended to an output: the output must be inline, and
+// smaller than MaxInlineGroupBytes.
 func canAppendToInlineOutput(o *workpb.Output) bool {
 	return o.Object == "" && len(o.InlineData) < MaxInlineGroupBytes
 }
@@ -205,8 +205,8 @@ func canAppendToInlineOutput(o *workpb.Output) bool {
 // DeadLetterStage is the stage number under which dead letters are stored.
 const DeadLetterStage = output.LetterStage
 
-// applyInlineOutputsStored replaces an inline group by the object to which it was moved. It does nothing if the job no longer
-// has that group.
+// applyInlineOutputsStored replaces an inline group by the object to which it was moved. It does nothing if the job no
+// longer has that group.
 func (job *Job) applyInlineOutputsStored(f *facts.OutputsPacked) error {
 	r := model.RangeFromProto(f.Range)
 	stage, err := job.stageOrDeadLetters(r)
@@ -246,8 +246,8 @@ func (job *Job) stageOrDeadLetters(r model.Range) (*Stage, error) {
 	return job.stageForRange(r)
 }
 
-// findSpanWithInlineOutput returns the done span that holds a range's inline output, or nil. The span may be wider than the
-// range, because neighbouring ranges without output may have been joined to it.
+// findSpanWithInlineOutput returns the done span that holds a range's inline output, or nil. The span may be wider than
+// the range, because neighbouring ranges without output may have been joined to it.
 func (stage *Stage) findSpanWithInlineOutput(r model.Range) *OutputSpan {
 	i := stage.DoneRanges.FirstEndingAfter(r.From)
 	if i == len(stage.DoneRanges.List) {

@@ -90,8 +90,8 @@ func (stage *Stage) QueuedRecords() model.Position {
 	return min(stage.PositionCount-stage.DonePrefixEnd, stage.InputQueue.PositionCount)
 }
 
-// LastConsumedPipelineOutputs returns the outputs that the job's latest RangeDone fact has dropped from a pipeline. During a
-// retry of dead letters, it leaves out the outputs that the job would need again if the retry failed.
+// LastConsumedPipelineOutputs returns the outputs that the job's latest RangeDone fact has dropped from a pipeline.
+// During a retry of dead letters, it leaves out the outputs that the job would need again if the retry failed.
 func (job *Job) LastConsumedPipelineOutputs() []OutputSpan {
 	return slices.DeleteFunc(slices.Clone(job.lastConsumedOutputs), func(x OutputSpan) bool {
 		return isObjectInStageInputQueue(job.ProgressBeforeRetry.stagesOrNil(), x.Value.GetObject())
@@ -129,8 +129,8 @@ func (job *Job) ExpectedPositionCount(index int) float64 {
 	return produced * job.ExpectedPositionCount(index-1) / float64(max(producer.DoneRanges.PositionCount, 1))
 }
 
-// RetryReordersPipelineRecords reports whether a retry of dead letters would append records to the end of a pipeline's queue.
-// The consumer would then get these records out of their original order.
+// RetryReordersPipelineRecords reports whether a retry of dead letters would append records to the end of a pipeline's
+// queue. The consumer would then get these records out of their original order.
 func (job *Job) RetryReordersPipelineRecords() bool {
 	for n, stage := range job.Stages {
 		if job.IsPipelineProducer(n) && stage.hasDeadLetteredRanges() {

@@ -11,8 +11,8 @@ import (
 // A range is a run of consecutive positions in one stage, and every lease and outcome refers to one. Outcomes can
 // arrive late or twice, so the ledger uses this file to check that a range still needs its result before logging it.
 
-// ReasonResultIsObsolete returns why the ledger can no longer accept a result for a range, or "" if it still can. The answer
-// is the same for all leases of the given kind.
+// ReasonResultIsObsolete returns why the ledger can no longer accept a result for a range, or "" if it still can. The
+// answer is the same for all leases of the given kind.
 func (s *State) ReasonResultIsObsolete(kind model.LeaseKind, r model.Range) string {
 	job := s.jobsByID[r.Job]
 	if job == nil || job.Phase.HasEnded() {
@@ -81,8 +81,8 @@ func (stage *Stage) alignsWithDoneRanges(from, to model.Position) bool {
 	return last < len(done) && done[first].From == from && done[last].To == to
 }
 
-// areOutputsAlreadyMerged reports whether [from, to) is already a single done range, so that there is nothing to merge. Keyed
-// outputs that were only concatenated still need a merge, because each of them is sorted separately.
+// areOutputsAlreadyMerged reports whether [from, to) is already a single done range, so that there is nothing to merge.
+// Keyed outputs that were only concatenated still need a merge, because each of them is sorted separately.
 func (stage *Stage) areOutputsAlreadyMerged(from, to model.Position) bool {
 	x := stage.DoneRanges.FindExact(from, to)
 	return x != nil && (x.Value.GetKind() != workpb.OutputKind_OUTPUT_KIND_KEYED || x.Value.GetBatchCount() <= 1)

@@ -21,7 +21,8 @@ type RangeFailure struct {
 	// postponed a retry.
 	LoggedAttemptFences []model.Fence
 	Class               model.OutcomeClass
-	// Detail is the first error that came with details. A later error may replace it; see model.ShouldReplaceRecordedFailure.
+	// Detail is the first error that came with details. A later error may replace it; see
+	// model.ShouldReplaceRecordedFailure.
 	Detail              *pb.Failure
 	NeedsCrashIsolation bool // its worker crashed, so its next attempt runs alone
 	// ExtraAttemptState is ExtraAttemptGranted or NoAttemptLeft if the range is one item that has used up its retries,
@@ -161,9 +162,9 @@ func (job *Job) takeRangeFailure(r model.Range) (*Stage, RangeFailure, error) {
 	return stage, failure, nil
 }
 
-// excludeFinalFailureFromRetries corrects Job.UserVisibleRetries when the ledger gives up on a batch. The batch's last failure was
-// counted as a retry, but won't be retried. Failed calls need no correction, because they are counted only when they
-// are retried.
+// excludeFinalFailureFromRetries corrects Job.UserVisibleRetries when the ledger gives up on a batch. The batch's last
+// failure was counted as a retry, but won't be retried. Failed calls need no correction, because they are counted only
+// when they are retried.
 func (job *Job) excludeFinalFailureFromRetries(r model.Range) {
 	stage, err := job.stageForRange(r)
 	if err != nil {

@@ -124,8 +124,8 @@ func (job *Job) resumeStages(hasCommitted bool) {
 	}
 }
 
-// applySpecRevision applies the changes that the user has made to the job for a retry. The only change that must be copied
-// into the plan is the number of retries for calls. Changed variables and modules need no copy, because workers
+// applySpecRevision applies the changes that the user has made to the job for a retry. The only change that must be
+// copied into the plan is the number of retries for calls. Changed variables and modules need no copy, because workers
 // read them from the spec.
 func (job *Job) applySpecRevision(r *facts.JobRevision) {
 	if r == nil {
@@ -258,8 +258,8 @@ func (s *State) markSupersededJobs(committed *Job, isRepair bool) {
 	committed.SupersededBy = 0
 }
 
-// FailedByLosingOnlyAttempt reports whether the job has failed because a batch was interrupted, and that batch allowed no
-// retries.
+// FailedByLosingOnlyAttempt reports whether the job has failed because a batch was interrupted, and that batch allowed
+// no retries.
 func (job *Job) FailedByLosingOnlyAttempt() bool {
 	allowsOneAttempt := func(s *workpb.StagePlan) bool {
 		return model.RunsUserCode(s) && job.MaxAttempts(job.StepLimits().OfBatches(s)) == 1
@@ -267,9 +267,9 @@ func (job *Job) FailedByLosingOnlyAttempt() bool {
 	return job.Failure.GetClass() == model.ClassExpired && slices.ContainsFunc(job.Plan.GetStages(), allowsOneAttempt)
 }
 
-// DropNewFilesAndComparePlan reports whether a new plan p has the same source and stages as the job's plan. As a side effect,
-// it removes any files from p that have appeared since the job was first planned. If p uses a file list, the planner
-// has already removed such files.
+// DropNewFilesAndComparePlan reports whether a new plan p has the same source and stages as the job's plan. As a side
+// effect, it removes any files from p that have appeared since the job was first planned. If p uses a file list, the
+// planner has already removed such files.
 func (job *Job) DropNewFilesAndComparePlan(p *workpb.Plan) bool {
 	if list := job.Plan.FileList; list != nil {
 		return bytes.Equal(p.FileList.GetSha256(), list.Sha256) && model.HaveSameStageGraph(job.Plan, p)

@@ -42,7 +42,7 @@ func (job *Job) prepareDeadLetterRetry(hasCommitted bool) {
 	job.addMissingStages()
 
 	// Carry over the progress that is still valid.
-	firstDynamic := job.firstReplanOrLoopStage()
+	firstReplanOrLoop := job.firstReplanOrLoopStage()
 	lastContinued := 0 // the latest stage that keeps its finished batches
 	for n := 1; n < min(len(old), len(job.Stages)); n++ {
 		switch plan := job.StagePlan(n); {
@@ -56,7 +56,7 @@ func (job *Job) prepareDeadLetterRetry(hasCommitted bool) {
 			stage.Counters = &pb.Counters{RecordsSkipped: old[n].Counters.GetRecordsSkipped()}
 			stage.DeadLetterPositions = old[n].DeadLetterPositions
 			stage.DeadLetterPositions.List = slices.Clone(stage.DeadLetterPositions.List)
-		case n >= firstDynamic, old[n].OutputsDropped:
+		case n >= firstReplanOrLoop, old[n].OutputsDropped:
 			continue // nothing can be reused
 		case dependsOnlyOnFragments(plan), n == retryStart, job.IsPipelineConsumer(n) && lastContinued == n-1:
 			lastContinued = n
@@ -166,9 +166,9 @@ func rerunsWholeStage(p *workpb.Plan, index, retryStart int) bool {
 	return index > retryStart && !dependsOnlyOnFragments(p.Stages[index-1])
 }
 
-// LastStageWhoseCallsRetryRepeats finds out whether a retry of dead letters repeats calls that have already succeeded. It
-// returns the last stage whose calls are repeated, or 0 if there is none. The answer applies to the running retry, or
-// else to the next one. The result onlyGrows is true if that stage gets the same records as before, plus the records
+// LastStageWhoseCallsRetryRepeats finds out whether a retry of dead letters repeats calls that have already succeeded.
+// It returns the last stage whose calls are repeated, or 0 if there is none. The answer applies to the running retry,
+// or else to the next one. The result onlyGrows is true if that stage gets the same records as before, plus the records
 // that the retry recovers.
 func (job *Job) LastStageWhoseCallsRetryRepeats() (index int, onlyGrows bool) {
 	p := job.Plan

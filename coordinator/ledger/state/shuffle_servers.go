@@ -93,7 +93,8 @@ func OutputShuffleServers(o *workpb.Output) []*workpb.ShuffleServer {
 	return []*workpb.ShuffleServer{o.ShuffleServer, o.Partner}
 }
 
-// HoldsPartnerCopyOfOutput reports whether an object is the accepted output of a range, and a worker has its second copy.
+// HoldsPartnerCopyOfOutput reports whether an object is the accepted output of a range, and a worker has its second
+// copy.
 func (s *State) HoldsPartnerCopyOfOutput(worker model.WorkerID, r model.Range, object string) bool {
 	stage := s.findStage(r)
 	if stage == nil || !stage.referencesOutput(r.From, object) || s.Job(r.Job).Phase.HasEnded() {
@@ -103,9 +104,9 @@ func (s *State) HoldsPartnerCopyOfOutput(worker model.WorkerID, r model.Range, o
 	return partner != nil && partner.Worker == string(worker)
 }
 
-// MayRestartOnShuffleLoss reports whether the job could still lose a local output, which would restart the job and discard its
-// result so far. No client may read the result while this is true. Once the first batch of the result is done, no
-// new keyed outputs appear, not even from merges.
+// MayRestartOnShuffleLoss reports whether the job could still lose a local output, which would restart the job and
+// discard its result so far. No client may read the result while this is true. Once the first batch of the result is
+// done, no new keyed outputs appear, not even from merges.
 func (job *Job) MayRestartOnShuffleLoss() bool {
 	return job.HasLocalOutputs() || job.mayUseShuffleServers() && job.ResultStage().DoneRanges.PositionCount == 0
 }

@@ -37,8 +37,8 @@ type Stage struct {
 
 	// FailedRanges holds the unfinished ranges that have failed. Such a range is retried with the same bounds.
 	FailedRanges batching.Spans[RangeFailure]
-	// StartedAtMostOnceBatches records the leases of batches that must not run twice. An entry stays until the batch's outcome
-	// is logged.
+	// StartedAtMostOnceBatches records the leases of batches that must not run twice. An entry stays until the batch's
+	// outcome is logged.
 	StartedAtMostOnceBatches batching.Spans[*facts.RangeStarted]
 	// DonePrefixEnd is the position up to which all positions are done. DonePrefixRecords counts the output records
 	// before it.
@@ -67,8 +67,8 @@ type Stage struct {
 	TotalBatchTime model.Duration
 	// BatchCountBeforeRetry is the value of BatchCount at the job's last retry.
 	BatchCountBeforeRetry int64
-	// PastIterationRoundTotals has the stage's counts from the earlier rounds of an iteration. All other counts in Stage cover
-	// only the current round.
+	// PastIterationRoundTotals has the stage's counts from the earlier rounds of an iteration. All other counts in
+	// Stage cover only the current round.
 	PastIterationRoundTotals StageTotals
 }
 

@@ -111,14 +111,14 @@ func (job *Job) sizeStageFromInputRecords() {
 	stage.LeaseHighWater = max(records, 1)
 }
 
-// readsCompletedStageRecords reports whether a stage's positions are the records that earlier, complete stages have stored. It
-// is false for a consumer in a pipeline, whose input is still being produced.
+// readsCompletedStageRecords reports whether a stage's positions are the records that earlier, complete stages have
+// stored. It is false for a consumer in a pipeline, whose input is still being produced.
 func (job *Job) readsCompletedStageRecords(index int) bool {
 	return model.ReadsUpstreamRecords(job.StagePlan(index)) && !job.IsPipelineConsumer(index)
 }
 
-// OverflowSafeOutputRecords returns the number of records in an output. It caps the count that the worker has reported, so
-// that sums can't overflow.
+// OverflowSafeOutputRecords returns the number of records in an output. It caps the count that the worker has reported,
+// so that sums can't overflow.
 func OverflowSafeOutputRecords(o *workpb.Output) model.Position {
 	return model.Position(min(max(o.GetRecords(), 0), maxOutputRecords))
 }
@@ -152,9 +152,9 @@ func newScanStage(from, to fragmentPrefixSum) *Stage {
 	return stage
 }
 
-// estimateShuffleProgressWeight estimates the weight of a partitioned stage, which is its share of the job's work. The
-// estimate is half the total weight of the stages that produce its partitioned input. The real size of that input is
-// unknown until these stages are done.
+// estimateShuffleProgressWeight estimates the weight of a stage that reads a shuffle, which is its share of the job's
+// work. The estimate is half the total weight of the stages that produce its partitioned input. The real size of that
+// input is unknown until these stages are done.
 func (job *Job) estimateShuffleProgressWeight(index int) int64 {
 	sum := int64(0)
 	for _, r := range model.StageReads(job.Plan, index) {
@@ -172,8 +172,8 @@ func (job *Job) MayReplan() bool {
 	return job.anyIncompleteStage(func(_ int, s *workpb.StagePlan) bool { return s.Replans })
 }
 
-// ValidateReplannedStages validates the new stages that a replanning stage has returned. It returns an error if the stages
-// in tail can't follow the given stage.
+// ValidateReplannedStages validates the new stages that a replanning stage has returned. It returns an error if the
+// stages in tail can't follow the given stage.
 func (job *Job) ValidateReplannedStages(index int, tail *workpb.Plan) error {
 	if model.FragmentCount(tail) > 0 || len(tail.Stages) == 0 {
 		return fmt.Errorf("it has %d fragments and %d stages: it needs stages, and can't add fragments",

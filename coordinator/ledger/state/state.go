@@ -66,14 +66,14 @@ type SubmissionKey struct {
 	User           string
 	Job            model.JobID
 	JobForgottenAt model.Time // when the job was forgotten; 0 until then
-	// IsClientGenerated means that the user didn't choose the key. The client generated it, so that the client can safely
-	// repeat its call.
+	// IsClientGenerated means that the user didn't choose the key. The client generated it, so that the client can
+	// safely repeat its call.
 	IsClientGenerated bool
 	// RequestID and RequestHash are those of the job's first Settings, so no retry changes them. Older logs lack them.
 	RequestID   string
 	RequestHash uint64
 	// JobIdentity and JobSucceeded describe the job after the ledger has forgotten it. JobIdentity stays nil for a
-	// temporary key.
+	// client-generated key.
 	JobIdentity  *workpb.JobIdentity
 	JobSucceeded bool
 }

@@ -187,8 +187,8 @@ func (f *Fleet) Detach(worker *Worker, now model.Time) {
 	f.reindexWorker(worker)
 }
 
-// IsReplacedAfterCrashBy reports whether the process that sent hello was started to replace the worker's process after a crash.
-// It tells which process is newer by comparing their crash counts, because clocks can be set back.
+// IsReplacedAfterCrashBy reports whether the process that sent hello was started to replace the worker's process after
+// a crash. It tells which process is newer by comparing their crash counts, because clocks can be set back.
 func (worker *Worker) IsReplacedAfterCrashBy(hello Hello) bool {
 	return hello.SupervisorID != 0 && hello.SupervisorID == worker.SupervisorID && hello.LastCrash.Count > worker.LastCrash.Count
 }

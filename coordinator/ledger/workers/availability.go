@@ -92,8 +92,8 @@ func (f *Fleet) HasFreeGPUWorker() bool {
 	return f.byAvailability[IdleWithGPU].Len()+f.byAvailability[HasFreeSlotWithGPU].Len() > 0
 }
 
-// WorkersWithAvailability yields the workers at the given levels of availability, one level after another. The loop body may
-// move the current worker within its list, or out of it.
+// WorkersWithAvailability yields the workers at the given levels of availability, one level after another. The loop
+// body may move the current worker within its list, or out of it.
 func (f *Fleet) WorkersWithAvailability(levels ...Availability) iter.Seq[*Worker] {
 	return func(yield func(*Worker) bool) {
 		for _, availability := range levels {

@@ -32,7 +32,7 @@ type Config struct {
 	// ReconnectTimeout is how long a worker may be disconnected before the ledger stops expecting it back.
 	ReconnectTimeout time.Duration
 	// MaxWorkers limits attached workers. MaxSlotsPerWorker and MaxLeaseCreditPerWorker limit each worker's slots and
-	// credit.
+	// lease credit.
 	MaxWorkers, MaxSlotsPerWorker, MaxLeaseCreditPerWorker int
 }
 
@@ -42,8 +42,8 @@ type Fleet struct {
 	workersByID    map[model.WorkerID]*Worker
 	attachedCount  int
 	byAvailability [NumAvailabilities]list.List
-	// ReadyWorkersVersion increases whenever the set of ready workers, their slots or their RefusesShuffleCopies may have
-	// changed.
+	// ReadyWorkersVersion increases whenever the set of ready workers, their slots or their RefusesShuffleCopies may
+	// have changed.
 	ReadyWorkersVersion uint64
 	// FreeSlots is the number of free slots on ready workers.
 	FreeSlots int
@@ -57,8 +57,8 @@ func NewFleet(cfg Config) *Fleet {
 // Get returns a worker, or nil if it is unknown.
 func (f *Fleet) Get(id model.WorkerID) *Worker { return f.workersByID[id] }
 
-// GetIfSessionIsCurrent returns the worker with the given ID, if the given session is that worker's current session. Otherwise
-// it returns nil.
+// GetIfSessionIsCurrent returns the worker with the given ID, if the given session is that worker's current session.
+// Otherwise it returns nil.
 func (f *Fleet) GetIfSessionIsCurrent(id model.WorkerID, session model.SessionID) *Worker {
 	if worker := f.workersByID[id]; worker != nil && worker.IsAttached && worker.Session == session {
 		return worker

@@ -78,16 +78,16 @@ func (p unattachedProcess) gossipStateFor(incarnation uint64) pb.GossipState {
 	return pb.GossipState_GOSSIP_STATE_UNSPECIFIED
 }
 
-// gossipSessionConflict tracks a disagreement about a process: gossip suspects that the process is dead, but its session is
-// active.
+// gossipSessionConflict tracks a disagreement about a process: gossip suspects that the process is dead, but its
+// session is active.
 type gossipSessionConflict struct {
 	startedAt       model.Time // when the disagreement began; 0 if there is none
 	isGossipIgnored bool       // gossip is ignored, unless it reports that the process left
 }
 
-// overruleGossipIfSessionIsActive overrules gossip if a worker keeps sending messages although gossip has suspected it for a whole
-// lease period. Gossip's probes can't reach a worker behind NAT or a firewall, so such a worker would otherwise
-// get no leases.
+// overruleGossipIfSessionIsActive overrules gossip if a worker keeps sending messages although gossip has suspected it
+// for a whole lease period. Gossip's probes can't reach a worker behind NAT or a firewall, so such a worker would
+// otherwise get no leases.
 func (f *Fleet) overruleGossipIfSessionIsActive(worker *Worker) {
 	switch {
 	case worker.gossipState != pb.GossipState_GOSSIP_STATE_SUSPECT && worker.gossipState != pb.GossipState_GOSSIP_STATE_DEAD:

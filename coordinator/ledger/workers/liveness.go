@@ -89,8 +89,8 @@ func (f *Fleet) RecordHeartbeat(worker *Worker, now model.Time) {
 	f.reindexWorker(worker)
 }
 
-// RecordUndeliveredGrant records that a session broke before one of its grants arrived. If that keeps happening, the worker
-// gets no leases for a while. Its heartbeats can't show that it has recovered, because they travel in the other
+// RecordUndeliveredGrant records that a session broke before one of its grants arrived. If that keeps happening, the
+// worker gets no leases for a while. Its heartbeats can't show that it has recovered, because they travel in the other
 // direction.
 func (f *Fleet) RecordUndeliveredGrant(worker *Worker, now model.Time) {
 	const suspectAfter, cooldown = 3, time.Minute

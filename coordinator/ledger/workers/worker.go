@@ -12,7 +12,7 @@ import (
 type Worker struct {
 	Hello
 	IsAttached            bool
-	IsAttachedOrMayReturn bool // it is attached, or may come back
+	IsAttachedOrMayReturn bool
 	IsCordoned            bool // an operator has stopped new leases for it
 	IsDraining            bool
 	DrainDeadline         model.Time // the deadline of an operator's drain, which may be model.Never; 0 without such a drain
@@ -22,8 +22,8 @@ type Worker struct {
 	LeasesRenewedAt       model.Time // when its leases were last renewed
 	HeartbeatInterval     time.Duration
 
-	// ScheduledShutdownAt is when the worker's allocation ends, or 0 if it has no end. ScheduledLifetime is how much time
-	// the allocation had left when the worker first attached, or 0 if that happened under an earlier leader.
+	// ScheduledShutdownAt is when the worker's allocation ends, or 0 if it has no end. ScheduledLifetime is how much
+	// time the allocation had left when the worker first attached, or 0 if that happened under an earlier leader.
 	ScheduledShutdownAt model.Time
 	ScheduledLifetime   time.Duration
 
@@ -55,9 +55,9 @@ type Worker struct {
 	grantLossCooldownEndsAt  model.Time        // see Fleet.RecordUndeliveredGrant; 0 without a cooldown
 	lastAttemptFailed        bool              // its last attempt has failed
 
-	wasReadyAtLastReindex     bool          // the value of IsReady at the last reindex
-	freeSlotsAtLastReindex    int           // the number of free slots at the last reindex
-	availabilityAtLastReindex Availability  // the worker's availability at the last reindex
+	wasReadyAtLastReindex     bool // see IsReady
+	freeSlotsAtLastReindex    int
+	availabilityAtLastReindex Availability
 	availabilityListElement   *list.Element // the worker's element in Fleet.byAvailability, or nil
 }
 
@@ -99,8 +99,8 @@ func (f *Fleet) MarkDraining(worker *Worker) {
 	f.reindexWorker(worker)
 }
 
-// AddLeaseCredit lets a worker take more leases. It also sets Worker.MaxPrefetchDuration, which limits the duration of the
-// leases that may be queued at the worker.
+// AddLeaseCredit lets a worker take more leases. It also sets Worker.MaxPrefetchDuration, which limits the duration of
+// the leases that may be queued at the worker.
 func (f *Fleet) AddLeaseCredit(worker *Worker, credit int, maxQueuedDuration time.Duration) {
 	worker.LeaseCredit = min(worker.LeaseCredit+credit, f.cfg.MaxLeaseCreditPerWorker)
 	worker.MaxPrefetchDuration = maxQueuedDuration

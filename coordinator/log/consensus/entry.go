@@ -169,7 +169,6 @@ func (d *draftEntry) hasCapacityFor(size int) bool {
 	return !d.isSnapshotPoint && len(d.data)+size <= maxDraftBytes
 }
 
-// writeHeaderAndChecksum adds the header and the checksum.
 func (d *draftEntry) writeHeaderAndChecksum(header *Entry) {
 	header.appendHeader(d.data[:0]) // overwrites the reserved bytes in place
 	d.checksum = computeChecksum(d.data)

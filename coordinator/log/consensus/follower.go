@@ -14,8 +14,8 @@ import (
 //  3. phaseConfirmingLogEnd lists the store to find out why. If the entry is not written yet, the machine polls for it
 //     or campaigns. If it was compacted, the machine restores a newer snapshot. If it is lost, that is damage.
 //
-// To restart means to discard the replica and return to step 1. An invalid object is only a suspect at first, and is
-// reported as damaged if it is still invalid when it is read again.
+// To restart means to discard the replica and return to step 1. An invalid object counts only as possibly corrupt at
+// first, and is reported as damaged if it is still invalid when it is read again.
 
 const (
 	emptyPollsPerListing = 12 // a follower lists the store after this many polls without a new entry

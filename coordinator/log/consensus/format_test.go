@@ -69,7 +69,7 @@ func TestFormat_Version3StaysReadable(t *testing.T) {
 			t.Errorf("%s is written as\n%x", name, got)
 		}
 		if ref, ok := ParseSnapshotName(name); !ok || ref != s.SnapshotRef() {
-			t.Errorf("ParseRef(%q): got %v, want %v", name, ref, s.SnapshotRef())
+			t.Errorf("ParseSnapshotName(%q): got %v, want %v", name, ref, s.SnapshotRef())
 		}
 	}
 }

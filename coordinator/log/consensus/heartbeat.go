@@ -40,8 +40,8 @@ func (m *Machine) updateLeaderSilence(newEntries int) {
 	}
 }
 
-// TakeOverIfLogUnchanged is like RequestLeadership for the next term, but gives up with Deposed if the log has an entry that
-// this machine has not read yet. The caller can then judge the leader again.
+// TakeOverIfLogUnchanged is like RequestLeadership for the next term, but gives up with Deposed if the log has an entry
+// that this machine has not read yet. The caller can then judge the leader again.
 func (m *Machine) TakeOverIfLogUnchanged() {
 	m.RequestLeadership(m.cursor.Term + 1)
 	m.lastEntryAtTakeoverRequest = m.cursor.Number

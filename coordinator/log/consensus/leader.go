@@ -174,8 +174,8 @@ func (m *Machine) handleEntryCreated(result EntryCreated) {
 	m.writer.isWriteResultUnknown = true
 }
 
-// resolveUncertainWrite handles an entry that was read back after a write with an unknown result. It compares the bytes to
-// find out whether this machine or another coordinator wrote the entry.
+// resolveUncertainWrite handles an entry that was read back after a write with an unknown result. It compares the bytes
+// to find out whether this machine or another coordinator wrote the entry.
 func (m *Machine) resolveUncertainWrite(result EntriesFetched) {
 	m.writer.isWriteResultUnknown = false
 	switch {
@@ -234,10 +234,10 @@ func (m *Machine) stepDown() {
 	m.compaction.isSnapshotPending = false
 }
 
-// verifyOwnTermStartEntry checks that the entry that began this machine's term is part of the log's real history. A machine
-// that was paused may have written that entry in place of a deleted entry. A later snapshot reveals this, and the
-// machine then gives up. If the entry is valid but the replica has diverged, the machine restores the newest snapshot
-// and leads from there.
+// verifyOwnTermStartEntry checks that the entry that began this machine's term is part of the log's real history. A
+// machine that was paused may have written that entry in place of a deleted entry. A later snapshot reveals this, and
+// the machine then gives up. If the entry is valid but the replica has diverged, the machine restores the newest
+// snapshot and leads from there.
 func (m *Machine) verifyOwnTermStartEntry(listing LogListed) {
 	own := m.writer.inFlightDraft
 	newest := listing.newestSnapshot()

@@ -134,7 +134,8 @@ func (m *Machine) handleStoreResult(result StoreResult) {
 	}
 }
 
-// requestNextStoreOperation issues the order for the current phase, unless an order is outstanding or the machine is backing off.
+// requestNextStoreOperation issues the order for the current phase, unless an order is outstanding or the machine is
+// backing off.
 func (m *Machine) requestNextStoreOperation() {
 	if m.hasStoreOperationInFlight || m.now < m.nextStoreOperationAt {
 		return

@@ -9,7 +9,8 @@
 // Invariants:
 //
 //   - A batch, together with the parts into which it is split, counts against at most one host.
-//   - A [Penalty] only orders workers. Some worker always has the lowest penalty, so exclusion never stops a job.
+//   - A [PlacementPenalty] only orders workers. Some worker always has the lowest penalty, so exclusion never stops a
+//     job.
 //   - All of this state is in the leader's memory and ends with the stage.
 package blame
 
@@ -21,10 +22,10 @@ import (
 )
 
 const (
-	// failuresToExcludeHost is the number of unreproduced failures in a row that exclude a host.
+	// failuresToExcludeHost is the number of failures in a row that exclude a host if no other host reproduces them.
 	failuresToExcludeHost = 4
-	// An excluded host receives one new batch per cooldown as a probe, because the cause may have been a short outage.
-	// The cooldown doubles with each probe, within these bounds.
+	// An excluded host receives one new batch per cooldown as a trial batch, because the cause may have been a short
+	// outage. The cooldown doubles with each trial batch, within these bounds.
 	minTrialBatchCooldown, maxTrialBatchCooldown = 5 * time.Second, time.Hour
 	// busyHostTimeout is how long a batch waits for a better host that is busy with other work.
 	busyHostTimeout = time.Minute
@@ -32,8 +33,8 @@ const (
 	newPoolHostTimeout = 5 * time.Minute
 )
 
-// PlacementPenalty is a set of reasons for a batch to avoid a worker. Each reason outweighs all earlier ones together, so
-// penalties can be compared as numbers, and 0 is best.
+// PlacementPenalty is a set of reasons for a batch to avoid a worker. Each reason outweighs all earlier ones together,
+// so penalties can be compared as numbers, and 0 is best.
 type PlacementPenalty uint8
 
 // The reasons to avoid a worker.
@@ -50,7 +51,7 @@ const (
 	PersistentlyFailingHost
 	// FailedOnSameHost means that the batch's latest failure was on this host.
 	FailedOnSameHost
-	// ExcludedHost means that the host is excluded from the stage, and the batch cannot be its probe.
+	// ExcludedHost means that the host is excluded from the stage, and the batch cannot be its trial batch.
 	ExcludedHost
 	// DiskFull means that the worker reports a full disk. The ledger adds this reason, because it applies to all jobs.
 	DiskFull
@@ -63,15 +64,16 @@ type WorkerLocation struct {
 	Host   string
 }
 
-// HostFailureTracker records one stage's failures by host. Stages count separately, because a host that can run one stage may
-// be unable to run the program of the next.
+// HostFailureTracker records one stage's failures by host. Stages count separately, because a host that can run one
+// stage may be unable to run the program of the next.
 type HostFailureTracker struct {
 	leaseDuration         time.Duration
 	isStream              bool
 	failureStreaksByHost  map[string]*hostFailureStreak // present only if the host's latest attempt failed
 	lastLeaseEndByHost    map[string]model.Time         // when a lease of the stage last ended on each host
 	missingInputsByWorker map[model.WorkerID]int        // how many batches' input each worker has lacked since its last success
-	// firstFailedHost is the host of the stage's first failure. A pool may start a second host until newHostWaitDeadline.
+	// firstFailedHost is the host of the stage's first failure. A pool may start a second host until
+	// newHostWaitDeadline.
 	firstFailedHost     string
 	newHostWaitDeadline model.Time
 }
@@ -183,8 +185,9 @@ func (t *HostFailureTracker) RecordMissingInput(worker model.WorkerID) {
 	t.missingInputsByWorker[worker]++
 }
 
-// RecordLease records a new lease on a host. If the host was due for a probe, its next cooldown begins. A lease on a
-// second host ends the wait for a pool, so that a job that fails everywhere does not start one machine after another.
+// RecordLease records a new lease on a host. If the host was due for a trial batch, its next cooldown begins. A lease
+// on a second host ends the wait for a pool, so that a job that fails everywhere does not start one machine after
+// another.
 func (t *HostFailureTracker) RecordLease(now model.Time, host string) {
 	if host != t.firstFailedHost {
 		t.newHostWaitDeadline = 0
@@ -211,7 +214,7 @@ func (t *HostFailureTracker) PlacementPenalty(now model.Time, loc WorkerLocation
 	if t.missingInputsByWorker[loc.Worker] >= failuresToExcludeHost {
 		penalty |= MissingFiles
 	}
-	// Only a new batch can be a probe, because a failed batch may have just one attempt left.
+	// Only a new batch can be a trial batch, because a failed batch may have just one attempt left.
 	if t.IsHostExcluded(loc.Host) && (f != nil || now < t.failureStreaksByHost[loc.Host].nextTrialBatchAt) {
 		penalty |= ExcludedHost
 	}
@@ -256,7 +259,8 @@ func (t *HostFailureTracker) MayWaitForPoolToAddHost(now model.Time, f *BatchFai
 	return !hasFailed || now < t.newHostWaitDeadline
 }
 
-// mayStreamWaitForBetterHost limits the wait of a stream's batch to one lease period, because the whole stream waits with it.
+// mayStreamWaitForBetterHost limits the wait of a stream's batch to one lease period, because the whole stream waits
+// with it.
 func (t *HostFailureTracker) mayStreamWaitForBetterHost(now model.Time, f *BatchFailures) bool {
 	return f != nil && now < f.lastFailedAt.Add(t.leaseDuration)
 }

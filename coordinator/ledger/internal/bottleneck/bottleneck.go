@@ -1,8 +1,8 @@
 // Package bottleneck answers "why is this job slow?". It checks a stage's measurements for known signs of slowness, and
 // ranks the findings by the time that they have cost. It has no effect on scheduling.
 //
-// While a stage runs, the ledger records measurements in its [StageMetrics]. [Findings.WithStageFindings] runs every detector
-// on those measurements, and [Findings.TopReasons] selects the findings that are worth showing to the user.
+// While a stage runs, the ledger records measurements in its [StageMetrics]. [Findings.WithStageFindings] runs every
+// detector on those measurements, and [Findings.TopReasons] selects the findings that are worth showing to the user.
 package bottleneck
 
 import (
@@ -37,10 +37,10 @@ type LiveStatus struct {
 	StreamStatus           *pb.StreamStatus // nil unless a stream is running
 
 	// RunningBatchTime is the total time of the running batches. RunningNetworkWaits is the part of that time spent
-	// waiting for network links. Both are as of each batch's latest report.
+	// waiting for the network. Both are as of each batch's latest report.
 	RunningBatchTime    time.Duration
 	RunningNetworkWaits NetworkWaitTimes
-	// BatchesDelayedByNetwork lists the running batches that have waited for a link.
+	// BatchesDelayedByNetwork lists the running batches that have waited for the network.
 	BatchesDelayedByNetwork []BatchSample
 }
 
@@ -68,8 +68,8 @@ func (s StageMetrics) IsTooBriefToDiagnose(now model.Time) bool {
 	return s.activeTime+waited < minDiagnosableTime
 }
 
-// WithStageFindings checks one more stage for signs of slowness. It returns a copy of the findings that includes the results
-// for that stage.
+// WithStageFindings checks one more stage for signs of slowness. It returns a copy of the findings that includes the
+// results for that stage.
 func (all Findings) WithStageFindings(s StageMetrics, live LiveStatus) Findings {
 	e := newStageEvidence(s, live)
 	all = slices.Clone(all)

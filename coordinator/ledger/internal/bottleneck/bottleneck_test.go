@@ -66,10 +66,10 @@ func TestDetectors_DiagnoseStagesWithManyBatches(t *testing.T) {
 
 func TestSlowNetwork_IsReportedInsteadOfSlowWorker(t *testing.T) {
 	for name, c := range map[string]struct {
-		// onB is the duration of a batch on worker b, and linkOnB is the part of it spent on a link. A batch on
-		// worker a takes one second.
-		onB, linkOnB time.Duration
-		want         string
+		// onB is the duration of a batch on worker b, and networkWaitOnB is the part of it spent waiting for the
+		// network. A batch on worker a takes one second.
+		onB, networkWaitOnB time.Duration
+		want                string
 	}{
 		"a slow machine":            {9 * time.Second, 0, "slow_worker"},
 		"a slow machine, some link": {9 * time.Second, time.Second, "slow_worker"},
@@ -81,8 +81,8 @@ func TestSlowNetwork_IsReportedInsteadOfSlowWorker(t *testing.T) {
 		for range 10 {
 			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: durationpb.New(time.Second)})
 			s.RecordFinishedBatch(BatchSample{Worker: "a", To: 1, WorkTime: time.Second})
-			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: durationpb.New(c.onB), NetworkWait: &workpb.NetworkWait{Time: durationpb.New(c.linkOnB), Link: workpb.Link_LINK_STORE}})
-			s.RecordFinishedBatch(BatchSample{Worker: "b", To: 1, WorkTime: c.onB - c.linkOnB})
+			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: durationpb.New(c.onB), NetworkWait: &workpb.NetworkWait{Time: durationpb.New(c.networkWaitOnB), Link: workpb.Link_LINK_STORE}})
+			s.RecordFinishedBatch(BatchSample{Worker: "b", To: 1, WorkTime: c.onB - c.networkWaitOnB})
 		}
 		if got := (Findings{}).WithStageFindings(s, LiveStatus{Now: model.Time(s.attemptTime / 2)}).TopReasons(s.attemptTime / 2); joinReasonKinds(got) != c.want {
 			t.Errorf("%s: got %v, want %q", name, got, c.want)
@@ -142,7 +142,7 @@ func TestSlowNetwork_HidesSymptomsThatCostLessTime(t *testing.T) {
 func TestSlowNetwork_EveryLinkHasNameAndAdvice(t *testing.T) {
 	for link, name := range workpb.Link_name {
 		if link > 0 && (int(link) >= len(networkLinkDescriptions) || networkLinkDescriptions[link].name == "" || networkLinkDescriptions[link].advice == "") {
-			t.Errorf("%s has no row in links", name)
+			t.Errorf("%s has no row in networkLinkDescriptions", name)
 		}
 	}
 }

@@ -52,7 +52,7 @@ func isNonStreamProcessingStage(s *workpb.StagePlan) bool { return s != nil && i
 
 // The thresholds at which the signs of slowness are reported.
 const (
-	// The shares of a stage's time that may go to idle slots, to retries, and to waiting for a limit or a link.
+	// The shares of a stage's time that may go to idle slots, to retries, and to waiting for a limit or the network.
 	idleShareThreshold, retryShareThreshold, waitShareThreshold = 0.3, 0.1, 0.5
 
 	// A batch is an outlier if it takes this many times as long as the average batch.

@@ -19,7 +19,7 @@ type stageEvidence struct {
 	StageMetrics
 	LiveStatus
 	stagePlan                 *workpb.StagePlan // nil unless the stage processes records
-	totalsWithoutLongestBatch batchTotals       // the sum over all finished batches except the longest batch
+	totalsWithoutLongestBatch batchTotals       // only finished batches count
 }
 
 func newStageEvidence(s StageMetrics, live LiveStatus) *stageEvidence {

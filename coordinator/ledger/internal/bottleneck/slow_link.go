@@ -12,13 +12,14 @@ import (
 )
 
 // Workers report how long each attempt has waited for the network, and for which kind of link. If that is most of a
-// stage's time, detectSlowNetworkLink names the most specific cause that the evidence supports: the link of one worker, the
-// link of one host in a shuffle, or else the kind of link for which the attempts have waited longest.
+// stage's time, detectSlowNetworkLink names the most specific cause that the evidence supports: the link of one worker,
+// the link of one host in a shuffle, or else the kind of link for which the attempts have waited longest.
 
 // slowLinkKind is the kind of finding that blames a slow network link.
 const slowLinkKind = "link"
 
-// networkLinkDescriptions has, for each kind of network link, a description and the advice to give if that link is slow.
+// networkLinkDescriptions has, for each kind of network link, a description and the advice to give if that link is
+// slow.
 var networkLinkDescriptions = [...]struct{ name, advice string }{
 	workpb.Link_LINK_COORDINATOR: {"the link to the coordinator, which carries their outputs and uploaded files",
 		"Give the coordinator a bucket as --store that the workers can reach, and put large input there instead of uploading it. " +
@@ -106,12 +107,12 @@ func (e *stageEvidence) hostWithSlowNetwork() string {
 }
 
 // One worker's network link is the bottleneck if two conditions hold. The worker accounts for more than
-// slowLinkWaitShare of the time that all workers spend on links. And its transfer speed is below slowLinkSpeedRatio
+// slowLinkWaitShare of the network wait of all workers. And its transfer speed is below slowLinkSpeedRatio
 // times the speed of the other workers.
 const slowLinkWaitShare, slowLinkSpeedRatio = 0.5, 0.2
 
-// workerWithSlowNetwork returns the worker whose own network link is the bottleneck, if any, and its speed relative to the
-// other workers. A slow link that all workers share doesn't count, because it slows them all equally.
+// workerWithSlowNetwork returns the worker whose own network link is the bottleneck, if any, and its speed relative to
+// the other workers. A slow link that all workers share doesn't count, because it slows them all equally.
 func (e *stageEvidence) workerWithSlowNetwork() (worker model.WorkerID, relativeSpeed float64, ok bool) {
 	// Partitions differ in size, so the workers' speeds can't be compared in such a stage.
 	if !model.PositionsIdentifyRecords(e.stagePlan) {

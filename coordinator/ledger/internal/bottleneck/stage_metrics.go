@@ -49,7 +49,7 @@ type StageMetrics struct {
 	attemptTime   time.Duration    // the total time of all attempts
 	rateLimitWait time.Duration    // the part of attemptTime spent waiting for a rate limit
 	retryTime     time.Duration    // the part of attemptTime spent on failures and retries
-	networkWaits  NetworkWaitTimes // the part of attemptTime spent waiting for network links
+	networkWaits  NetworkWaitTimes // the part of attemptTime spent waiting for the network
 
 	shuffleFetchWait       time.Duration            // how long successful batches have waited for other workers' outputs
 	shuffleFetchWaitByHost map[string]time.Duration // the part of it in which each host was the reader or the shuffle server
@@ -65,7 +65,7 @@ type BatchSample struct {
 	From, To        model.Position
 	Slots           int
 	Records         int64
-	WorkTime        time.Duration // excludes the time spent waiting for a network link
+	WorkTime        time.Duration // excludes the time spent waiting for the network
 	NetworkWaitTime time.Duration
 	IsRunning       bool
 	// InputName is the name of the batch's input, if the worker has reported it.
@@ -113,7 +113,7 @@ func (t batchTotals) meanBatchTime() time.Duration {
 // doesn't make the worker look slow.
 type workerTotals struct {
 	longestBatch, otherBatches batchTotals
-	networkWaitTotals          batchTotals // all batches, counting only their time on network links
+	networkWaitTotals          batchTotals // all batches, counting only their network wait
 }
 
 // SetWaitState records a change in the stage's state. From now on, the stage waits for the given reason, and has the

@@ -28,21 +28,21 @@ type FailedBatch struct {
 	AttemptsExhausted       bool // its attempts are spent, or another attempt would fail for certain
 	CannotStartAgain        bool // it may not start again
 	CallRetriesExhausted    bool // it is one record whose calls have used up their retries
-	WasSplitFromFailedBatch bool // it was split from a failed batch
-	RunsAloneOnWorker       bool // it runs alone on a worker
+	WasSplitFromFailedBatch bool
+	RunsAloneOnWorker       bool
 	HasAllWorkerSlots       bool // it already runs with all of a worker's memory
-	ReachedWorkerLossLimit  bool // it has reached the limit on lost workers
+	ReachedWorkerLossLimit  bool
 	OtherBatchSucceeded     bool // another batch has succeeded since its first failure
 
-	// HasWorkerWithMoreMemory means that the batch has run out of a whole worker's memory, and a clearly larger worker could
-	// run it.
+	// HasWorkerWithMoreMemory means that the batch has run out of a whole worker's memory, and a clearly larger worker
+	// could run it.
 	HasWorkerWithMoreMemory bool
 
 	// The batch's contents.
 	IsProcessingBatch        bool // it processes input, as opposed to planning, merging or searching for a bad record
 	CanDeadLetter            bool // its records can be dead-lettered
 	IsSingleItem             bool // it is the input of one invocation or one call
-	CallsUserCodePerRecord   bool // it calls the user's code for each record
+	CallsUserCodePerRecord   bool
 	CanBisect                bool // it may be bisected
 	FoundNoSplitPoint        bool // a worker has found no place to split it
 	BoundariesHiddenFromUser bool // the user has not chosen its bounds and cannot see them
@@ -54,7 +54,7 @@ type FailedBatch struct {
 	// The stage and the job.
 	IsStream                bool // the stage is a stream
 	IsCommittingOutputFiles bool // the job is moving its output into place
-	StageHasFinishedBatch   bool // the stage has a finished batch
+	StageHasFinishedBatch   bool
 	AllCallsFail            bool // no call of the stage has succeeded, and none is expected to
 	OtherBatchesRunning     bool // other batches are running, or will run when the job is resumed
 	RetryBudgetExhausted    bool // the job has used up its retry budget

@@ -19,7 +19,8 @@ import (
 const (
 	// DefaultRetryTimeout is how long a call is repeated during an outage, unless you use [WithRetryTimeout].
 	DefaultRetryTimeout = 30 * time.Second
-	// RetryForever makes a call wait until the outage or its context ends, and report the wait to the [OnWait] callback.
+	// RetryForever makes a call wait until the outage or its context ends, and report the wait to the [OnWait]
+	// callback.
 	RetryForever time.Duration = math.MaxInt64
 )
 
@@ -95,7 +96,8 @@ func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (s
 	}
 }
 
-// checkLeaderCanWriteLog checks that the leader can write its log, by making a consistent read, which requires a log entry.
+// checkLeaderCanWriteLog checks that the leader can write its log, by making a consistent read, which requires a log
+// entry.
 func (l *leaderConn) checkLeaderCanWriteLog(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(WithRetryTimeout(ctx, 0), leaderProbeTimeout)
 	defer cancel()

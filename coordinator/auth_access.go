@@ -70,7 +70,7 @@ func (a JobAccessPolicy) allows(ctx context.Context, owner ownership, action job
 	return slices.ContainsFunc(owner.groups, func(group string) bool { return slices.Contains(caller.Groups, group) })
 }
 
-// isCallerAllowed reports whether the caller may perform an action on a job in the ledger. See Access.allows.
+// isCallerAllowed reports whether the caller may perform an action on a job in the ledger. See JobAccessPolicy.allows.
 func (l *leader) isCallerAllowed(ctx context.Context, j *state.Job, action jobAction) bool {
 	return l.c.config.JobAccess.allows(ctx, ownershipFromSettings(j.Settings), action)
 }

@@ -90,8 +90,8 @@ func (c *Coordinator) authorizeShuffleRead(ctx context.Context, r *workpb.CheckR
 	return l.authorizeStoreAccessByLease(ctx, lease, remote.Read, r.GetName())
 }
 
-// authorizeStoreAccessByLease runs checkLeaseAllowsObjectAccess in the event loop. If the object is part of a bookmark, it also checks who
-// owns the bookmark.
+// authorizeStoreAccessByLease runs checkLeaseAllowsObjectAccess in the event loop. If the object is part of a bookmark,
+// it also checks who owns the bookmark.
 func (l *leader) authorizeStoreAccessByLease(ctx context.Context, lease *workpb.LeaseProof, op remote.Op, object string) error {
 	if err := l.checkOnEventLoop(ctx, func() error { return l.checkLeaseAllowsObjectAccess(lease, op, object) }); err != nil {
 		return err

@@ -44,7 +44,8 @@ func (r jobSpecRef) extractSecrets(spec *pb.JobSpec) mask.Secrets {
 func (l *leader) readSpec(ctx context.Context, ref jobSpecRef) (*pb.JobSpec, error) {
 	ctx, cancel := context.WithTimeout(ctx, metadataReadTimeout)
 	defer cancel()
-	whole, err := l.c.overflowReader.Context(ctx, &workpb.JobContext{Spec: wire.DecodeSpec(ref.inlineSpec), Overflow: ref.largeFieldsObject})
+	inline := &workpb.JobContext{Spec: wire.DecodeSpec(ref.inlineSpec), Overflow: ref.largeFieldsObject}
+	whole, err := l.c.overflowReader.Context(ctx, inline)
 	return whole.GetSpec(), err
 }
 
@@ -83,8 +84,8 @@ func (l *leader) loadSecretsByID(ctx context.Context, id model.JobID) (mask.Secr
 	return l.loadSecrets(ctx, ref)
 }
 
-// secretRejectingWriter is a resultWriter that keeps secrets out of stale reads, which web pages use. It fails the read at
-// the first frame that contains a secret, because masking the secret would corrupt encoded records.
+// secretRejectingWriter is a resultWriter that keeps secrets out of stale reads, which web pages use. It fails the read
+// at the first frame that contains a secret, because masking the secret would corrupt encoded records.
 type secretRejectingWriter struct {
 	resultWriter
 	secrets mask.Secrets
@@ -106,8 +107,8 @@ func (w secretRejectingWriter) writeFrame(frame []byte) error {
 	return w.resultWriter.writeFrame(frame)
 }
 
-// maskSecretsForWebReads wraps the function send so that it masks the job's secrets. It does so only for stale reads, which
-// web pages use. Other reads get the exact bytes.
+// maskSecretsForWebReads wraps the function send so that it masks the job's secrets. It does so only for stale reads,
+// which web pages use. Other reads get the exact bytes.
 func maskSecretsForWebReads[M proto.Message](ctx context.Context, l *leader, id model.JobID, send func(M) error) func(M) error {
 	if !allowsStaleReads(ctx) {
 		return send
@@ -124,8 +125,8 @@ func maskSecretsForWebReads[M proto.Message](ctx context.Context, l *leader, id 
 // maxFormerSecretBytes limits the bytes of JobSettings.FormerSecrets. The most recent secrets are kept.
 const maxFormerSecretBytes = 16 << 10
 
-// collectReplacedSecrets returns a job's former secrets after a retry has changed its spec. The result combines the secrets
-// of the old spec with the existing list, and omits the secrets that the new spec still contains.
+// collectReplacedSecrets returns a job's former secrets after a retry has changed its spec. The result combines the
+// secrets of the old spec with the existing list, and omits the secrets that the new spec still contains.
 func collectReplacedSecrets(former []string, before, after *pb.JobSpec) []string {
 	// Build a set for fast lookups. Each line of a value counts as a secret, so there may be millions of them.
 	current := map[string]bool{}

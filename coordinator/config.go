@@ -32,22 +32,22 @@ type Config struct {
 	Store store.Store
 	// StoreURL is where workers can open the store directly, or empty if they can't.
 	StoreURL string
-	// ProxyWorkerStoreAccess makes workers reach the store through the coordinator. A worker is rejected if it can read the
-	// store directly at StoreURL.
+	// ProxyWorkerStoreAccess makes workers reach the store through the coordinator. A worker is rejected if it can read
+	// the store directly at StoreURL.
 	ProxyWorkerStoreAccess bool
 	// LeaseSigningKeys returns the keys for signing leases. New leases are signed with the first key, and signatures
 	// made with any of the keys are accepted. LeaseSigningKeys must be set if TLS is used. If it is nil, leases are not
 	// signed.
 	LeaseSigningKeys func() [][]byte
 	// HasDurableLog keeps the ledger's log in Store. Jobs then outlive this process, and coordinators that share the
-	// store elect a leader. If Durable is false, there is no log, and answers are sent without waiting for a
+	// store elect a leader. If HasDurableLog is false, there is no log, and answers are sent without waiting for a
 	// write.
 	HasDurableLog bool
 	// UsesCertificates records in the log that the cluster uses certificates.
 	UsesCertificates bool
 	// CertificateExpiry returns the expiry time of this coordinator's certificate. It is nil without TLS.
 	CertificateExpiry func() time.Time
-	// Address is this coordinator's advertised address, of at most 255 bytes. It is required if Durable is set.
+	// Address is this coordinator's advertised address, of at most 255 bytes. It is required if HasDurableLog is set.
 	Address string
 	// PeerDialOptions are the options for dialling another coordinator.
 	PeerDialOptions []grpc.DialOption
@@ -73,16 +73,16 @@ type Config struct {
 	// HeartbeatInterval is how often a worker must renew its leases. The default is 1 s, or longer with many workers.
 	// It is at most a third of LeaseDuration, so that a lease survives two lost heartbeats.
 	HeartbeatInterval time.Duration
-	// WorkerReconnectTimeout is how long to wait for a disconnected worker to return. The default is 30 s, or three times
-	// LeaseDuration if that is longer.
+	// WorkerReconnectTimeout is how long to wait for a disconnected worker to return. The default is 30 s, or three
+	// times LeaseDuration if that is longer.
 	WorkerReconnectTimeout time.Duration
 	// TargetBatchTime is how long an automatically sized batch should take. Zero selects the ledger's default.
 	TargetBatchTime time.Duration
 
-	// SlotQuotasByUser limits the concurrent leases of each named user, over all jobs. By default there are no quotas. A
-	// name has 1 to 63 bytes.
+	// SlotQuotasByUser limits the concurrent leases of each named user, over all jobs. By default there are no quotas.
+	// A name has 1 to 63 bytes.
 	SlotQuotasByUser map[string]int
-	// DefaultSlotQuota is the quota of every user that Quotas does not name. The default is no limit.
+	// DefaultSlotQuota is the quota of every user that SlotQuotasByUser does not name. The default is no limit.
 	DefaultSlotQuota int
 	// MaxBatchTime is the time limit for one attempt at a batch. The default is no limit.
 	MaxBatchTime time.Duration
@@ -100,7 +100,7 @@ type Config struct {
 	// read, so that the job can be retried.
 	MaxRetainedResultBytes int64
 	// PreloadedJob is a job from an earlier run, which the coordinator loads when it starts. It may be nil, and must be
-	// nil if Durable is set.
+	// nil if HasDurableLog is set.
 	PreloadedJob *StoredJob
 	// JobIDPrefix is the text before the number in a job ID. The default is a part of the log's name, followed by a
 	// hyphen.
@@ -119,8 +119,8 @@ type Config struct {
 	// MaxJobs limits the number of unfinished jobs. The default is 20,000. A user may not have more jobs than the
 	// capacity that remains free, so one user gets at most half of the limit.
 	MaxJobs int
-	// NoEligibleWorkerTimeout is how long a job waits for a suitable worker when none of the attached workers can run it.
-	// The default is 24 h.
+	// NoEligibleWorkerTimeout is how long a job waits for a suitable worker when none of the attached workers can run
+	// it. The default is 24 h.
 	NoEligibleWorkerTimeout time.Duration
 	// MaxEndedJobs is the maximum number of ended jobs that are kept. The oldest are removed first. The default is
 	// 1,000.
@@ -130,8 +130,8 @@ type Config struct {
 	// MaxJobWatchers limits the number of WatchJob streams. The default is 20,000. A caller may not have more streams
 	// than the capacity that remains free, so one caller gets at most half of the limit.
 	MaxJobWatchers int
-	// MaxResultReaders limits the number of streams that read results. Callers share it by the same rule as MaxJobWatchers.
-	// The default is 512.
+	// MaxResultReaders limits the number of streams that read results. Callers share it by the same rule as
+	// MaxJobWatchers. The default is 512.
 	MaxResultReaders int
 
 	// MaxQueuedOrders is how many orders may be queued for one worker. A worker that falls further behind is

@@ -56,8 +56,8 @@ func newEventLoop(c *Coordinator) *eventLoop {
 	}
 }
 
-// openLogOrBecomeLeader opens the log, and returns the channel that signals its notifications. Without a log, this coordinator
-// becomes the leader at once.
+// openLogOrBecomeLeader opens the log, and returns the channel that signals its notifications. Without a log, this
+// coordinator becomes the leader at once.
 func (loop *eventLoop) openLogOrBecomeLeader() (logReady <-chan struct{}, err error) {
 	config := &loop.c.config
 	if !config.HasDurableLog {

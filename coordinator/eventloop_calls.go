@@ -11,24 +11,24 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// A gRPC handler runs in its own goroutine, and may not use the ledger directly. It calls runOnEventLoop instead, which works
-// in three steps:
+// A gRPC handler runs in its own goroutine, and may not use the ledger directly. It calls runOnEventLoop instead, which
+// works in three steps:
 //
 //  1. It queues a function in the event loop's inbox.
 //  2. The event loop runs the function, which may read the ledger and apply events to it.
 //  3. It returns the result once all facts recorded so far are durable.
 //
 // The wait in step 3 ensures that a client never sees a state that a crash could undo. It applies to reads as well,
-// because only a log write proves that this coordinator still leads. Reads that accept stale data (see withStaleReadsAllowed)
-// skip it.
+// because only a log write proves that this coordinator still leads. Reads that accept stale data (see
+// withStaleReadsAllowed) skip it.
 
 // runOnEventLoop runs f in the event loop, as described above. It returns an error if the store fails.
 func runOnEventLoop[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
 	return enqueueAndAwait(ctx, l, l.enqueueForClient, f)
 }
 
-// runOnEventLoopAsLeader is like runOnEventLoop, but first checks that this coordinator leads. It is for calls that are not about a
-// particular job.
+// runOnEventLoopAsLeader is like runOnEventLoop, but first checks that this coordinator leads. It is for calls that are
+// not about a particular job.
 func runOnEventLoopAsLeader[T any](ctx context.Context, c *Coordinator, f func(*leader) (T, error)) (none T, err error) {
 	l, err := c.requireLeader(ctx)
 	if err != nil {
@@ -37,7 +37,8 @@ func runOnEventLoopAsLeader[T any](ctx context.Context, c *Coordinator, f func(*
 	return runOnEventLoop(ctx, l, func() (T, error) { return f(l) })
 }
 
-// runOnEventLoopWithJob is like runOnEventLoop, but passes a job's state to f. It fails if the ledger doesn't know the job.
+// runOnEventLoopWithJob is like runOnEventLoop, but passes a job's state to f. It fails if the ledger doesn't know the
+// job.
 func runOnEventLoopWithJob[T any](ctx context.Context, l *leader, id model.JobID, f func(*state.Job) (T, error)) (T, error) {
 	return runOnEventLoop(ctx, l, func() (none T, err error) {
 		job := l.ledger.State().Job(id)
@@ -48,8 +49,8 @@ func runOnEventLoopWithJob[T any](ctx context.Context, l *leader, id model.JobID
 	})
 }
 
-// runOnEventLoopUnthrottled is like runOnEventLoop, but doesn't count toward maxQueuedCalls. Streams use it after they have been
-// admitted.
+// runOnEventLoopUnthrottled is like runOnEventLoop, but doesn't count toward maxQueuedCalls. Streams use it after they
+// have been admitted.
 func runOnEventLoopUnthrottled[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
 	return enqueueAndAwait(ctx, l, l.enqueue, f)
 }
@@ -99,8 +100,8 @@ func enqueueAndAwait[T any](ctx context.Context, l *leader, enqueue func(context
 	}
 }
 
-// runOnEventLoopInAnyRole runs f in the event loop and returns its result, whether or not this coordinator leads. It doesn't
-// wait for facts to become durable.
+// runOnEventLoopInAnyRole runs f in the event loop and returns its result, whether or not this coordinator leads. It
+// doesn't wait for facts to become durable.
 func runOnEventLoopInAnyRole[T any](ctx context.Context, c *Coordinator, f func(*eventLoop) T) (none T, err error) {
 	result := make(chan T, 1)
 	inbox := c.inbox
@@ -120,8 +121,8 @@ func runOnEventLoopInAnyRole[T any](ctx context.Context, c *Coordinator, f func(
 
 type allowStaleReadKey struct{}
 
-// withStaleReadsAllowed returns the context for a read-only call. If allowed is true, the call may return stale data: it
-// neither writes a log entry nor waits for one.
+// withStaleReadsAllowed returns the context for a read-only call. If allowed is true, the call may return stale data:
+// it neither writes a log entry nor waits for one.
 func withStaleReadsAllowed(ctx context.Context, allowed bool) context.Context {
 	return context.WithValue(ctx, allowStaleReadKey{}, allowed)
 }

@@ -25,8 +25,8 @@ const maxQueuedCalls = 64
 
 // inboxItem is a function for the event loop to call.
 type inboxItem struct {
-	// requiredLeader is the term in which the item was queued. The item is dropped if that term has ended. If leader is
-	// nil, the item runs in any term.
+	// requiredLeader is the term in which the item was queued. The item is dropped if that term has ended. If
+	// requiredLeader is nil, the item runs in any term.
 	requiredLeader *leader
 	run            func()
 	// caller is the caller whose share of queuedCallBudget this item uses. It is empty unless the item comes

@@ -10,7 +10,7 @@ import (
 // waits in Send or Recv.
 //
 // periodCtx limits how long the leader can serve the stream. For a worker's stream, that is the leader's term. For a
-// client's stream, it is the current healthyPeriod.
+// client's stream, it is the current leaderHealthyPeriod.
 func (l *leader) runHandlersUntilOneReturns(streamCtx, periodCtx context.Context, parts ...func(ctx context.Context) error) error {
 	if periodCtx.Err() != nil {
 		return toClientError(context.Cause(periodCtx))
@@ -33,7 +33,8 @@ func (l *leader) runHandlersUntilOneReturns(streamCtx, periodCtx context.Context
 	}
 }
 
-// withCancelWhenDone returns a child of ctx that is also cancelled when other ends, and then has the same cause as other.
+// withCancelWhenDone returns a child of ctx that is also cancelled when other ends, and then has the same cause as
+// other.
 func withCancelWhenDone(ctx, other context.Context) (_ context.Context, stop func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	detach := context.AfterFunc(other, func() { cancel(context.Cause(other)) })

@@ -99,8 +99,8 @@ func (s sourceFiles) splitsInRange(ctx context.Context, at *pb.Range) (splits []
 	return nil, s.fileNotInPlanError()
 }
 
-// fileLocationToRange converts a place within one file to a range of positions. The range refers to the first stage that scans
-// the file. If the place has no end, the range extends to the end of the file.
+// fileLocationToRange converts a place within one file to a range of positions. The range refers to the first stage
+// that scans the file. If the place has no end, the range extends to the end of the file.
 func (s sourceFiles) fileLocationToRange(ctx context.Context, place *pb.Place) (*pb.Range, error) {
 	if s.plan == nil {
 		return nil, noPlanError(s.jobName)

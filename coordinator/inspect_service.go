@@ -17,8 +17,8 @@ import (
 
 // Inspect answers several questions about jobs and workers at once, so that a web page gets a consistent picture from
 // one call. It works in two phases. On the event loop, the build methods copy what they need from the ledger, and
-// return messages that are still incomplete. Each method registers the rest of its work with runAfterEventLoop, and Inspect
-// then runs these steps in its own goroutine to mask secrets, truncate texts and fill in the messages.
+// return messages that are still incomplete. Each method registers the rest of its work with runAfterEventLoop, and
+// Inspect then runs these tasks in its own goroutine to mask secrets, truncate texts and fill in the messages.
 
 // Size limits for a response of Inspect.
 const (

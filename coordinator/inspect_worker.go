@@ -13,7 +13,8 @@ import (
 
 // This file builds the details of one worker for Inspect. A worker runs the batches of many users, so each job is
 // included only if the caller may view it, and its texts are masked with that job's secrets. Loading secrets may read
-// the store, so the methods here return incomplete messages on the event loop, and fill them in through runAfterEventLoop.
+// the store, so the methods here return incomplete messages on the event loop, and fill them in through
+// runAfterEventLoop.
 
 // buildWorkerDetail returns the details of a worker, with only the jobs that the caller may read. The result is empty
 // if the worker is not among the given ones.

@@ -91,8 +91,8 @@ func (l *leader) removeEndedJobsOfBookmark(id string) error {
 	return nil
 }
 
-// applyEventAndReleaseBookmark is like applyJobEvent, for an event that deletes a job's dead letters. If the job is done,
-// its bookmark may be waiting for a retry of those records, so the bookmark is released afterwards.
+// applyEventAndReleaseBookmark is like applyJobEvent, for an event that deletes a job's dead letters. If the job is
+// done, its bookmark may be waiting for a retry of those records, so the bookmark is released afterwards.
 func (s *jobService) applyEventAndReleaseBookmark(ctx context.Context, name string, newEvent func(model.JobID) ledger.Event) error {
 	l, id, err := s.c.resolveAndAuthorizeJob(ctx, name, actionModify)
 	if err != nil {
@@ -145,9 +145,9 @@ func (c *Coordinator) authorizeBookmark(ctx context.Context, id string, action j
 	return nil
 }
 
-// leaseAllowsBookmarkAccess reports whether a lease of a running job allows an operation on one of a bookmark's objects. It
-// doesn't check who owns the bookmark; checkBookmarkOwner does. A planning lease may access all bookmarks of the
-// job's owner, because the bookmark's ID is unknown until the planner has read it from the output.
+// leaseAllowsBookmarkAccess reports whether a lease of a running job allows an operation on one of a bookmark's
+// objects. It doesn't check who owns the bookmark; checkBookmarkOwner does. A planning lease may access all bookmarks
+// of the job's owner, because the bookmark's ID is unknown until the planner has read it from the output.
 func leaseAllowsBookmarkAccess(job *state.Job, stage int, op remote.Op, object string) bool {
 	isRead := op == remote.Read || op == remote.List
 	switch {

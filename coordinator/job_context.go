@@ -23,7 +23,7 @@ import (
 
 // jobCache caches the messages that a job's leases need. It can be dropped at any time.
 type jobCache struct {
-	jobVersion uint64 // the job's RequiredFacts when the other fields were decoded
+	jobVersion uint64 // the job's FactCountAtLastReset when the other fields were decoded
 	spec       *pb.JobSpec
 	uploads    []*pb.Upload
 	plan       *workpb.Plan
@@ -139,8 +139,8 @@ func (j *jobEntry) buildStageContext(stage int, job, replaced *state.Job) (c *wo
 	return c, body
 }
 
-// planInheritedFromEarlierRun returns the parts of earlier plans that a job's planner must keep, or nil. replaced is the job that
-// this job replaces, or nil.
+// planInheritedFromEarlierRun returns the parts of earlier plans that a job's planner must keep, or nil. replaced is
+// the job that this job replaces, or nil.
 func planInheritedFromEarlierRun(job, replaced *state.Job) (kept *workpb.Plan) {
 	// Send the plan of the replaced job, so that the new job keeps its column types.
 	if replaced != nil && replaced.Plan != nil {

@@ -16,9 +16,9 @@ import (
 // A plan with many files keeps their names in a file list in the store, so the ledger knows these files only by number.
 // The functions in this file read the names for display, and omit any name that can't be read.
 //
-// The event loop must not wait for the store, so a job's view is built in two steps. A prepareView function copies the
-// ledger's state on the event loop. It returns a second function, which the caller runs in its own goroutine to finish
-// the view.
+// The event loop must not wait for the store, so a job's view is built in two steps. A function such as
+// prepareJobViewWithFileNames copies the ledger's state on the event loop. It returns a second function, which the
+// caller runs in its own goroutine to finish the view.
 
 // metadataReadTimeout is the timeout for reading the names in one message.
 const metadataReadTimeout = 5 * time.Second

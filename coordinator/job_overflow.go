@@ -83,9 +83,9 @@ func (l *leader) offloadLargeFields(ctx context.Context, message *workpb.Session
 	}
 }
 
-// stubForStoredJobContext returns the message that replaces a stored job context. It keeps the fields that a worker needs in order
-// to find the stored context, to spare the idle processes that the job might reuse, to recognize a stream during a
-// drain, and to clean up after the job.
+// stubForStoredJobContext returns the message that replaces a stored job context. It keeps the fields that a worker
+// needs in order to find the stored context, to spare the idle processes that the job might reuse, to recognize a
+// stream during a drain, and to clean up after the job.
 func stubForStoredJobContext(c *workpb.JobContext, stored *workpb.OverflowObject) *workpb.JobContext {
 	spec := c.GetSpec()
 	return &workpb.JobContext{

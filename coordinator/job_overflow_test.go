@@ -47,7 +47,7 @@ func largeSpec() *pb.JobSpec {
 	})
 }
 
-// The function shorten must read the fields of a large context. The fields of a pre-encoded context can't be read,
+// offloadLargeFields must read the fields of a large context. The fields of a pre-encoded context can't be read,
 // so a large context must never be pre-encoded.
 func TestOversizedMessage_JobContextIsNotPreEncoded(t *testing.T) {
 	for _, limit := range []int{maxPreEncodedContextBytes, overflow.InlineBytes} {
@@ -56,7 +56,7 @@ func TestOversizedMessage_JobContextIsNotPreEncoded(t *testing.T) {
 			job := &state.Job{Settings: &facts.JobSettings{}, EncodedSpec: model.MustMarshal(&pb.JobSpec{Name: strings.Repeat("n", size)})}
 			c := (&jobEntry{id: 1, name: "j"}).cachedStageContext(0, job, nil)
 			if proto.Size(c) > overflow.InlineBytes && c.GetSpec() == nil {
-				t.Fatalf("a context of %d bytes is encoded: keep maxEncodedContext well below overflow.InlineBytes", proto.Size(c))
+				t.Fatalf("a context of %d bytes is encoded: keep maxPreEncodedContextBytes well below overflow.InlineBytes", proto.Size(c))
 			}
 		}
 	}

@@ -25,8 +25,8 @@ import (
 //  2. applyRetryAfterCleanup stores the revision's large fields, and waits until the ended job's cleanup is complete.
 //  3. reopenJob applies the JobRetried event on the event loop.
 //
-// Another client may retry the job between these steps. reopenJob detects this from the job's RequiredFacts, which
-// changes whenever the job is reopened or restarted.
+// Another client may retry the job between these steps. reopenJob detects this from the job's FactCountAtLastReset,
+// which changes whenever the job is reopened or restarted.
 
 // RetryJob continues a job that has ended.
 func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.RetryJobResponse, error) {

@@ -52,9 +52,9 @@ func retrySkipsCommittedFiles(job *state.Job, spec *pb.JobSpec) bool {
 	return stage > 0
 }
 
-// checkRetryMaySkipExisting checks a retry that skips the items whose output files exist (see retrySkipsCommittedFiles). It
-// refuses the retry if an existing file may have come from another item or another job, because the wrong item would
-// then be skipped.
+// checkRetryMaySkipExisting checks a retry that skips the items whose output files exist (see
+// retrySkipsCommittedFiles). It refuses the retry if an existing file may have come from another item or another job,
+// because the wrong item would then be skipped.
 func checkRetryMaySkipExisting(job *state.Job, spec *pb.JobSpec) error {
 	const refusal = "a retry can't complete the job's named files, because %s: repeat its command with %s"
 	switch _, onlyGrows := job.LastStageWhoseCallsRetryRepeats(); {
@@ -78,7 +78,8 @@ func specWithSkipExisting(spec *pb.JobSpec) *pb.JobSpec {
 	return spec
 }
 
-// keepsUncommittedFilesForRetry reports whether an ended job has uncommitted output files that must be kept for a retry.
+// keepsUncommittedFilesForRetry reports whether an ended job has uncommitted output files that must be kept for a
+// retry.
 func keepsUncommittedFilesForRetry(job *state.Job) bool {
 	if job == nil || job.Settings.IsStream {
 		return false

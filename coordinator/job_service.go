@@ -18,8 +18,8 @@ import (
 )
 
 // The handlers of JobService run in gRPC's goroutines, and share one pattern. A handler resolves and authorizes the job
-// that the request names, and then uses runOnEventLoop to read the ledger or to apply an event on the event loop. Slow work,
-// such as reading the store, stays in the handler's goroutine.
+// that the request names, and then uses runOnEventLoop to read the ledger or to apply an event on the event loop. Slow
+// work, such as reading the store, stays in the handler's goroutine.
 //
 // This file contains the short handlers. The others have their own files, starting with SubmitJob in job_submit.go.
 

@@ -181,8 +181,8 @@ func (l *leader) submitToLedger(
 	return response, keyAction, nil
 }
 
-// storeLargeSpecIfMissing writes the large fields of a submission to the store. If the job already existed, the earlier call
-// has probably stored them, so they are written only if the job is still waiting for exactly these fields.
+// storeLargeSpecIfMissing writes the large fields of a submission to the store. If the job already existed, the earlier
+// call has probably stored them, so they are written only if the job is still waiting for exactly these fields.
 func (l *leader) storeLargeSpecIfMissing(
 	ctx context.Context, id model.JobID, submission ledger.JobSubmitted, largeFields []byte, jobExisted bool,
 ) error {

@@ -14,14 +14,15 @@ import (
 )
 
 // A key makes a submission idempotent: a second submission with the same key gets the first one's job instead of a new
-// job. The user may choose the key, or else the request's ID serves as a temporary key. A key can outlive its job.
+// job. The user may choose the key, or else the request's ID serves as a temporary, client-generated key. A key can
+// outlive its job.
 //
 // The second submission is either a resend, which a client makes because the response was lost, or a deliberate
 // repetition. A resend must be identical to the original request, whereas a repetition may continue a job that is not
 // complete. Package retries decides which action applies.
 
-// resolveDuplicateJobKey builds the response to a submission whose key is in use, and returns the action that remains to be
-// taken. It runs on the event loop.
+// resolveDuplicateJobKey builds the response to a submission whose key is in use, and returns the action that remains
+// to be taken. It runs on the event loop.
 func (l *leader) resolveDuplicateJobKey(submission ledger.JobSubmitted) (*pb.SubmitJobResponse, retries.Action, error) {
 	key := l.ledger.State().SubmissionKey(submission.Settings.User, submission.Key)
 

@@ -17,8 +17,8 @@ type jobSubscriber struct {
 }
 
 // serveJobStream serves a client's stream about a job. It runs the parts of the handler in separate goroutines, as
-// runHandlersUntilOneReturns does. The subscriber is registered before the event loop serves any call from these parts, so
-// they can't miss a change.
+// runHandlersUntilOneReturns does. The subscriber is registered before the event loop serves any call from these parts,
+// so they can't miss a change.
 //
 // The stream counts against the caller's share of the given budget. If that is l.readerBudget, the stream also delays
 // the job's expiry, unless it is a stale read.

@@ -146,8 +146,8 @@ func usedUploadIndexes(files []*pb.Upload) (used []int) {
 	return slices.Compact(used)
 }
 
-// originalUploadIndex returns the index of the upload that holds the content of files[i]. This is i, unless the file is a
-// duplicate.
+// originalUploadIndex returns the index of the upload that holds the content of files[i]. This is i, unless the file is
+// a duplicate.
 func originalUploadIndex(files []*pb.Upload, i int) int {
 	if sameAs := int(files[i].GetSameAs()); sameAs != 0 {
 		return sameAs - 1

@@ -108,8 +108,8 @@ func (u *uploadReceiver) storeFile(ctx context.Context, _ *jobSubscriber) error 
 	return retryableStoreError(err)
 }
 
-// latestProgramUploadIndex returns the index of the latest upload of the named program. It returns len(files) if there is no
-// such upload.
+// latestProgramUploadIndex returns the index of the latest upload of the named program. It returns len(files) if there
+// is no such upload.
 func latestProgramUploadIndex(files []*pb.Upload, name string) uint32 {
 	for i, f := range slices.Backward(files) {
 		if f.GetProgram() && f.GetName() == name {
@@ -119,8 +119,8 @@ func latestProgramUploadIndex(files []*pb.Upload, name string) uint32 {
 	return uint32(len(files))
 }
 
-// reuseOrDeleteStoredUpload handles an object that an earlier call has stored, for example because its response was lost. It
-// keeps the object if it has the declared content, and deletes it otherwise.
+// reuseOrDeleteStoredUpload handles an object that an earlier call has stored, for example because its response was
+// lost. It keeps the object if it has the declared content, and deletes it otherwise.
 func (u *uploadReceiver) reuseOrDeleteStoredUpload(ctx context.Context, name string) (kept bool, err error) {
 	err = u.verifyStoredObject(ctx, name)
 	switch {

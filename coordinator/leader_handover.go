@@ -68,8 +68,8 @@ type handoverStatus struct {
 	wasLastChangeHandover bool   // that leader's orderly exit is the latest change among the coordinators
 }
 
-// recordLeaderHandover updates loop.handover with a change that gossip reports. It compares m with the previous state, so it
-// must be called before m is saved in loop.gossipMembers.
+// recordLeaderHandover updates loop.handover with a change that gossip reports. It compares m with the previous state,
+// so it must be called before m is saved in loop.gossipMembers.
 func (loop *eventLoop) recordLeaderHandover(m gossip.Member) {
 	knownIncarnation := loop.gossipMembers[m.Name].Incarnation
 	if m.Role != gossip.Coordinator || m.Incarnation < knownIncarnation {

@@ -117,8 +117,8 @@ func (l *leader) sendDrainOrder(o ledger.DrainWorker) {
 	}
 }
 
-// getOrCreatePendingMessage returns the message that collects a session's next orders, or nil if the session has ended. Orders
-// for an ended session can be dropped, because the worker catches up when it attaches again.
+// getOrCreatePendingMessage returns the message that collects a session's next orders, or nil if the session has ended.
+// Orders for an ended session can be dropped, because the worker catches up when it attaches again.
 func (l *leader) getOrCreatePendingMessage(worker model.WorkerID, sessionID model.SessionID) *workpb.SessionResponse {
 	s := l.sessions[worker]
 	if s == nil || s.id != sessionID {

@@ -13,8 +13,8 @@ import (
 // waiting: calls and streams end with UNAVAILABLE, and the clients retry. Workers keep their sessions until gossip
 // names a new leader.
 
-// leaderHealthyPeriod is a part of a term during which the store works and the event loop makes progress. Its context is
-// cancelled when the period or the term ends. The context's cause is the error to return to calls.
+// leaderHealthyPeriod is a part of a term during which the store works and the event loop makes progress. Its context
+// is cancelled when the period or the term ends. The context's cause is the error to return to calls.
 type leaderHealthyPeriod struct {
 	ctx context.Context
 	end context.CancelCauseFunc
@@ -25,8 +25,8 @@ func newHealthyPeriod(term context.Context) *leaderHealthyPeriod {
 	return &leaderHealthyPeriod{ctx: ctx, end: end}
 }
 
-// setStoreOutageError tells the dispatcher that the store is failing, and fails the leader's calls with cause. A nil cause
-// resumes normal service.
+// setStoreOutageError tells the dispatcher that the store is failing, and fails the leader's calls with cause. A nil
+// cause resumes normal service.
 func (l *leader) setStoreOutageError(cause error) {
 	if cause == nil && !l.dispatcher.IsStoreStalled {
 		return
@@ -46,8 +46,8 @@ func (l *leader) resetHealthyPeriod(cause error) {
 	previous.end(cause)
 }
 
-// setStoreOutageError records that the store is failing, or, if cause is nil, that it works again. If gossip knows a newer
-// leader, the error redirects clients there.
+// setStoreOutageError records that the store is failing, or, if cause is nil, that it works again. If gossip knows a
+// newer leader, the error redirects clients there.
 func (loop *eventLoop) setStoreOutageError(cause error) {
 	if cause != nil {
 		redirect := *api.AsError(cause)

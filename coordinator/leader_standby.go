@@ -118,13 +118,15 @@ func (loop *eventLoop) startWatchingLeader() {
 
 // recordWorkerAttachAttempt records that a worker has tried to attach while this coordinator stood by.
 func (loop *eventLoop) recordWorkerAttachAttempt() {
-	loop.election.failureDetector.RecordWorkerAttachAttempt(time.Since(loop.election.latestTermSeenAt), loop.standbyReplica.State.LeaderLiveness)
+	s := &loop.election
+	s.failureDetector.RecordWorkerAttachAttempt(time.Since(s.latestTermSeenAt), loop.standbyReplica.State.LeaderLiveness)
 }
 
 // campaignIfLeaderLost starts a campaign if the watched leader is silent or isolated.
 func (loop *eventLoop) campaignIfLeaderLost() {
 	s := &loop.election
-	verdict := s.failureDetector.JudgeLeader(time.Since(s.latestTermSeenAt), loop.durableLog.LeaderSilence(), loop.standbyReplica.State.LeaderLiveness)
+	liveness := loop.standbyReplica.State.LeaderLiveness
+	verdict := s.failureDetector.JudgeLeader(time.Since(s.latestTermSeenAt), loop.durableLog.LeaderSilence(), liveness)
 	if !s.isWatchingLeader() || verdict == election.LeaderHealthy {
 		return
 	}
@@ -134,8 +136,8 @@ func (loop *eventLoop) campaignIfLeaderLost() {
 	loop.durableLog.TakeOverIfLogUnchanged()
 }
 
-// updateLeaderLivenessFact logs the facts by which standbys judge this leader, if they have changed. It also turns the log's
-// heartbeats on or off, because they are needed only while there is a standby.
+// updateLeaderLivenessFact logs the facts by which standbys judge this leader, if they have changed. It also turns the
+// log's heartbeats on or off, because they are needed only while there is a standby.
 func (loop *eventLoop) updateLeaderLivenessFact() {
 	l := loop.leader
 	if l == nil || loop.durableLog == nil {

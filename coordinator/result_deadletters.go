@@ -18,8 +18,9 @@ import (
 )
 
 // A dead letter is a record that a job could not process. A job's dead letters form a list in which each has a
-// position, and they are stored in outputs with one frame for each. The stream alternates between takeNextOutputs, which
-// finds these outputs on the event loop, and sendPart, which reads them and packs the dead letters into messages.
+// position, and they are stored in outputs with one frame for each. The stream alternates between takeNextOutputs,
+// which finds these outputs on the event loop, and sendOutput, which reads them and packs the dead letters into
+// messages.
 //
 // Every message carries the next position and the list's version, so that a client can resume an interrupted read. If
 // the version has changed by then, because dead letters were retried or dropped, the read fails.
@@ -29,10 +30,11 @@ import (
 type deadLetterStream struct {
 	l     *leader
 	jobID model.JobID
-	// deadLetterListVersion is the deadLetterListVersion of the letters sent so far. It is nil until the first letter is sent.
+	// deadLetterListVersion is the version of the list that the letters sent so far came from. It is nil until the
+	// first letter is sent.
 	deadLetterListVersion *uint64
 	startPosition         model.Position       // the start of the read
-	nextPosition          model.Position       // the end of the parts found so far
+	nextPosition          model.Position       // the end of the outputs found so far
 	endPosition           model.Position       // the end of the read
 	retriedPositions      batching.PositionSet // letters that were retried
 	send                  func(*pb.ReadDeadLettersResponse) error
@@ -98,7 +100,8 @@ func (l *leader) streamDeadLetters(
 func deadLetterListVersion(job *state.Job) uint64 {
 	h := fnv.New64a()
 	dropped := job.DeadLetters.PositionCount - job.DeadLetters.DoneRanges.PositionCount
-	fmt.Fprintln(h, job.LastRetriedAt, job.DeadLetterRetryCount, job.FailureRequiringWiderTypes != nil, dropped, job.RetriedDeadLetters.List)
+	hasWiderTypes := job.FailureRequiringWiderTypes != nil
+	fmt.Fprintln(h, job.LastRetriedAt, job.DeadLetterRetryCount, hasWiderTypes, dropped, job.RetriedDeadLetters.List)
 	return h.Sum64()
 }
 
@@ -114,8 +117,8 @@ func (r *deadLetterStream) checkListUnchanged() error {
 	return nil
 }
 
-// takeNextOutputs returns the next outputs that contain dead letters, or an empty list at the end of the read. It runs on
-// the event loop. It never returns an output twice, because only the job's last such output can still grow.
+// takeNextOutputs returns the next outputs that contain dead letters, or an empty list at the end of the read. It runs
+// on the event loop. It never returns an output twice, because only the job's last such output can still grow.
 func (r *deadLetterStream) takeNextOutputs() (parts []deadLetterOutput, err error) {
 	if err := r.checkListUnchanged(); err != nil {
 		return nil, err
@@ -133,7 +136,8 @@ func (r *deadLetterStream) takeNextOutputs() (parts []deadLetterOutput, err erro
 	return parts, nil
 }
 
-// sendOutput sends the letters of a part. It skips letters that were retried, and letters that the client already has.
+// sendOutput sends the dead letters of an output. It skips letters that were retried, and letters that the client
+// already has.
 func (r *deadLetterStream) sendOutput(ctx context.Context, p deadLetterOutput) error {
 	next := p.firstPosition
 	return r.l.c.forEachFrame(ctx, p.Output, &r.buffer, func(frame []byte) error {

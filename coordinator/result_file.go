@@ -154,8 +154,8 @@ func (f *resultFileWriter) close() (err error) {
 	return f.chunks.flush()
 }
 
-// resultChunkWriter cuts a file into messages. Each message carries a token with which the client can resume the read after
-// that message.
+// resultChunkWriter cuts a file into messages. Each message carries a token with which the client can resume the read
+// after that message.
 type resultChunkWriter struct {
 	send func(*pb.ReadResultResponse) error
 	// resumeToken is the position in the file that follows the buffered, unsent bytes.
@@ -184,8 +184,8 @@ func (c *resultChunkWriter) writeAll(buffers ...[]byte) error {
 	return nil
 }
 
-// finishBatchOutput ends the current output. It sends a message even if there is no data, so that the client's token moves
-// past the output before the output is deleted.
+// finishBatchOutput ends the current output. It sends a message even if there is no data, so that the client's token
+// moves past the output before the output is deleted.
 func (c *resultChunkWriter) finishBatchOutput(joinState []byte) error {
 	c.resumeToken.OutputsRead++
 	c.resumeToken.ByteOffset = 0
@@ -202,7 +202,7 @@ func (c *resultChunkWriter) flush() error {
 // arrowStreamJoiner joins Arrow outputs into one Arrow stream. Each output starts with a schema, and only the first
 // schema is kept. An output's dictionaries replace the earlier dictionaries, which the Arrow stream format allows.
 type arrowStreamJoiner struct {
-	firstSchemaHash   []byte // the hash of the first output's columns
+	firstSchemaHash   []byte // the hash of the first output's column names and types
 	firstSchemaText   string // the first output's columns, for error messages; empty in a resumed read
 	isPastSchemaFrame bool   // the current output has begun, so its next frame is not a schema
 }

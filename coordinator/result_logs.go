@@ -164,7 +164,8 @@ func (l *leader) recordWorkerLogFlushed(worker model.WorkerID, id model.JobID) {
 	}
 }
 
-// awaitWorkerLogFlush waits until the log of an ended job is complete, or logFlushTimeout has passed since the job's end.
+// awaitWorkerLogFlush waits until the log of an ended job is complete, or logFlushTimeout has passed since the job's
+// end.
 func (l *leader) awaitWorkerLogFlush(ctx context.Context, id model.JobID) error {
 	// The caller has already seen the job's end, so this call needn't wait for the coordinator's log.
 	flush, err := runOnEventLoopUnthrottled(withStaleReadsAllowed(ctx, true), l, func() (*workerLogFlush, error) {

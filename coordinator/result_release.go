@@ -65,8 +65,8 @@ func (r *resultStream) isDelivered(mark deliveryMark) bool {
 	return r.sentBytes-mark.sentBytes >= maxBytesInFlight || r.sentParts-mark.sentParts >= maxPartsInFlight
 }
 
-// scheduleReleaseOfLastParts releases the last parts of the result after resumeGracePeriod, unless a client is reading the
-// result at that time.
+// scheduleReleaseOfLastParts releases the last parts of the result after resumeGracePeriod, unless a client is reading
+// the result at that time.
 func (r *resultStream) scheduleReleaseOfLastParts() {
 	l := r.l
 	consumed := ledger.ResultConsumed{Job: r.jobID, To: r.nextPosition}

@@ -26,14 +26,16 @@ import (
 //
 //   - A kept result is read when the job is done, in source order, and can be read again.
 //   - A read-once result is streamed while the job runs, and is deleted as it is read (see result_release.go).
-//   - An unordered result is a read-once result whose parts are sent as soon as they are done (see result_unordered.go).
+//   - An unordered result is a read-once result whose parts are sent as soon as they are done (see
+//     result_unordered.go).
 //
 // An output is what one batch has produced, and is stored as a sequence of frames. A part is a finished range of the
 // stage, whose stored object may contain the outputs of several batches. A segment is a list of parts. resultStream.run
 // alternates between two steps, so that the event loop never waits for the store or for a client:
 //
 //  1. takeNextSegment runs on the event loop, and lists the parts that are ready.
-//  2. sendSegment runs in the stream's goroutine. It reads the frames of these parts, and passes them to a resultWriter.
+//  2. sendSegment runs in the stream's goroutine. It reads the frames of these parts, and passes them to a
+//     resultWriter.
 //
 // If no part is ready, run waits until the job changes. A client whose connection breaks can continue with a resume
 // token, which counts the outputs that it has received.
@@ -49,7 +51,7 @@ type resultWriter interface {
 
 type resultInfo struct {
 	*pb.ResultHeader
-	jobVersion          uint64 // the job's RequiredFacts
+	jobVersion          uint64 // the job's FactCountAtLastReset
 	hasArrowFrames      bool   // the frames are Arrow messages
 	hasParquetRowGroups bool   // the records are compressed row groups of a Parquet file
 	emptyResultFile     []byte // the file to send if no batch has an output (Plan.empty_result)
@@ -63,10 +65,11 @@ type resultStream struct {
 
 	allowsPartialResult bool // the client accepts an incomplete result
 	isStaleRead         bool // such a read doesn't consume a read-once result
-	// jobVersionAtStart is the job's RequiredFacts at the time when the client got its first header. It is nil until then.
+	// jobVersionAtStart is the job's FactCountAtLastReset at the time when the client got its first header. It is nil
+	// until then.
 	jobVersionAtStart *uint64
-	// isStartPositionSet is true once nextPosition and outputsToSkipOnResume refer to the result as it is now stored. Only the event
-	// loop uses it.
+	// isStartPositionSet is true once nextPosition and outputsToSkipOnResume refer to the result as it is now stored.
+	// Only the event loop uses it.
 	isStartPositionSet    bool
 	nextPosition          model.Position // the end of the parts found so far
 	outputsToSkipOnResume int64          // the number of outputs that the client already has
@@ -238,8 +241,8 @@ func newResultInfo(job *state.Job) *resultInfo {
 	}
 }
 
-// initAndCheckReadPosition sets the position at which the read starts, and checks that the result still exists from that
-// position on.
+// initAndCheckReadPosition sets the position at which the read starts, and checks that the result still exists from
+// that position on.
 func (r *resultStream) initAndCheckReadPosition(job *state.Job) error {
 	if !r.isStartPositionSet {
 		r.isStartPositionSet = true

@@ -12,9 +12,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// unorderedReadProgress tracks a client's progress in an unordered result, whose parts are sent as soon as they are done.
-// The ledger doesn't know in which order the parts were sent, so the client's resume token lists the ranges that the
-// client has received.
+// unorderedReadProgress tracks a client's progress in an unordered result, whose parts are sent as soon as they are
+// done. The ledger doesn't know in which order the parts were sent, so the client's resume token lists the ranges that
+// the client has received.
 //
 // In the token, ReadBounds contains the start and the end of each received range, in ascending order. At most one more
 // part has been sent partly: it starts at PartialRangeFrom, and the client has PartialRangeOutputs of its outputs.

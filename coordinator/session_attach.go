@@ -59,7 +59,7 @@ func newAttachInfo(ctx context.Context, a *workpb.Attach) attachInfo {
 // admitWorker returns an error if a worker may not begin a session with the given Attach message, which may be nil.
 // The ledger can still refuse a worker that passes these checks, for example because its name is taken.
 func (l *leader) admitWorker(ctx context.Context, a *workpb.Attach) error {
-	// Check the log first, because the other refusals would make another cluster's worker exit.
+	// Check the cluster first, because the other refusals would make another cluster's worker exit.
 	if err := l.checkWorkerBelongsToCluster(a); err != nil {
 		return err
 	}
@@ -98,8 +98,8 @@ func checkAttach(a *workpb.Attach, version string) error {
 	return nil
 }
 
-// checkWorkerBelongsToCluster refuses a worker that belongs to another cluster. The refusal is temporary, so that the worker keeps
-// its leases and continues to look for its own coordinator.
+// checkWorkerBelongsToCluster refuses a worker that belongs to another cluster. The refusal is temporary, so that the
+// worker keeps its leases and continues to look for its own coordinator.
 func (l *leader) checkWorkerBelongsToCluster(a *workpb.Attach) error {
 	if required := a.GetExpectedLogName(); len(required) > 0 && !bytes.Equal(required, l.logName[:]) {
 		return rpc.Errorf(api.Unavailable, "the coordinator at %s uses a different store than this worker's cluster; "+
@@ -108,7 +108,8 @@ func (l *leader) checkWorkerBelongsToCluster(a *workpb.Attach) error {
 	return nil
 }
 
-// checkWorkerStoreAccess rejects a worker that has direct access to the store, if Config.ProxyWorkerStoreAccess forbids that.
+// checkWorkerStoreAccess rejects a worker that has direct access to the store, if Config.ProxyWorkerStoreAccess forbids
+// that.
 func (c Config) checkWorkerStoreAccess(a *workpb.Attach) error {
 	if c.ProxyWorkerStoreAccess && a.GetReadsPrivateStore() {
 		return rpc.Errorf(api.Forbidden, "worker %s can read the coordinator's store %s, which holds everyone's jobs and results: "+

@@ -63,8 +63,8 @@ func (l *leader) sendGrant(grant ledger.Grant) {
 	}
 }
 
-// notifyShufflePartner orders a lease's partner, which keeps the second copy of its output, to accept copies for the job. It
-// does so only once for each job and session.
+// notifyShufflePartner orders a lease's partner, which keeps the second copy of its output, to accept copies for the
+// job. It does so only once for each job and session.
 func (l *leader) notifyShufflePartner(lease *workpb.Lease) {
 	s := l.sessions[model.WorkerID(lease.Partner.GetWorker())]
 	if s == nil {

@@ -29,7 +29,7 @@ type outbox struct {
 	wakeUp chan struct{} // holds a token when Take should check the queue again
 }
 
-// newOutbox returns an empty outbox. Put fails if the queue already holds more than maxQueuedOrders items. The
+// newOutbox returns an empty outbox. Put fails if the queue already holds more than maxQueuedOrders orders. The
 // new message doesn't count toward that limit, because a single ledger step can produce a larger message.
 func newOutbox(maxItems int) *outbox {
 	return &outbox{maxQueuedOrders: maxItems, wakeUp: make(chan struct{}, 1)}

@@ -9,16 +9,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A message to a worker consists of items, such as grants and acknowledgements. While a worker is slow, its outbox
+// A message to a worker consists of orders, such as grants and acknowledgements. While a worker is slow, its outbox
 // merges the waiting messages into one, and later splits that into messages of a moderate size. A new field of
 // SessionResponse must be added to countOrders, mergeMessages and takeOrdersWithinBudget.
 
-// countOrders returns the number of items in a message.
+// countOrders returns the number of orders in a message.
 func countOrders(m *workpb.SessionResponse) int {
 	n := len(m.JobContexts) + len(m.Grants) + len(m.Acks) + len(m.Revokes) +
 		len(m.EndedJobs) + len(m.StoppedJobs) + len(m.GrantedPermits) + len(m.EndedStages)
 	n += len(m.JobsToMigrate) + len(m.PartnerJobs)
-	// The lists of objects count as one item, because they may be longer than the queue's limit.
+	// The lists of objects count as one order, because they may be longer than the queue's limit.
 	if len(m.LocalOutputsToDrop)+len(m.ObjectsToRepair) > 0 {
 		n++
 	}
@@ -63,7 +63,7 @@ func mergeMessages(m, later *workpb.SessionResponse) {
 	m.EndedJobs = append(m.EndedJobs, later.EndedJobs...)
 }
 
-// Estimated sizes of items in bytes, without their variable parts.
+// Estimated sizes of orders in bytes, without their variable parts.
 const (
 	itemOverheadBytes   = 64
 	estimatedLeaseBytes = 160
@@ -71,7 +71,7 @@ const (
 	maxJobIDBytes       = 10 // the longest varint
 )
 
-// takeOrdersWithinBudget removes items from the front of m, and returns them as a new message. budgetBytes is the
+// takeOrdersWithinBudget removes orders from the front of m, and returns them as a new message. budgetBytes is the
 // approximate size of that message in bytes. Contexts are taken before their grants, grants before their
 // revocations, and ended jobs last.
 func takeOrdersWithinBudget(m *workpb.SessionResponse, budgetBytes int) (first *workpb.SessionResponse) {

@@ -104,7 +104,7 @@ func TestOutbox_TakeEndsOnCancellation(t *testing.T) {
 	}
 }
 
-// All queued answers to heartbeats count as one item. Otherwise they would fill the outbox, and the worker would
+// All queued answers to heartbeats count as one order. Otherwise they would fill the outbox, and the worker would
 // be disconnected as too slow.
 func TestOutbox_QueuedHeartbeatsCountOnce(t *testing.T) {
 	b := newOutbox(16)

@@ -26,7 +26,7 @@ func TestPortProbe_CountsOnlyRefusedConnections(t *testing.T) {
 	}
 	for address := range answers {
 		if got := isConnectionRefused(t.Context(), dial, address); got != (address == "refuses") {
-			t.Errorf("%s: connectionRefused returned %v", address, got)
+			t.Errorf("%s: isConnectionRefused returned %v", address, got)
 		}
 	}
 }
@@ -39,13 +39,13 @@ func TestPortProbe_DetectsClosedPort(t *testing.T) {
 	address := l.Addr().String()
 	dial := (&net.Dialer{}).DialContext
 	if isConnectionRefused(t.Context(), dial, address) {
-		t.Error("connectionRefused returned true for an open port")
+		t.Error("isConnectionRefused returned true for an open port")
 	}
 	if err := l.Close(); err != nil {
 		t.Fatal(err)
 	}
 	if !isConnectionRefused(t.Context(), dial, address) {
-		t.Error("connectionRefused returned false for a closed port")
+		t.Error("isConnectionRefused returned false for a closed port")
 	}
 }
 

@@ -17,7 +17,8 @@ func (c *Coordinator) RemoteHostService(check func(context.Context, *workpb.Sess
 	return &remoteHostService{WorkerServiceServer: c.WorkerService(), checkRequest: check}
 }
 
-// AuthorizeHostStoreAccess authorizes a host's call to StoreService, by the same rules as a worker's call in a secured cluster.
+// AuthorizeHostStoreAccess authorizes a host's call to StoreService, by the same rules as a worker's call in a secured
+// cluster.
 func (c *Coordinator) AuthorizeHostStoreAccess(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
 	if isFromShufflePartner(lease) {
 		return c.authorizeShufflePartner(ctx, op, object, lease)

@@ -194,8 +194,8 @@ func TestShutdown_EndsSessionsAndCalls(t *testing.T) {
 	})
 }
 
-// A message may not be larger than 1 MiB. The only exception is a submission, which TestOversizedMessage_SpecGoesToStore
-// covers.
+// A message may not be larger than 1 MiB. The only exception is a submission, which
+// TestOversizedMessage_SpecGoesToStore covers.
 func TestGRPCServer_RefusesOversizedMessage(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		_, err := w.client.Get(w.ctx, string(make([]byte, 1<<20)))

@@ -20,13 +20,13 @@ import (
 //	  of a stream                 a worker, or spill      when the next checkpoint is durable
 //	jobs/N/stage-1000/…           a worker, or spill      when they are dropped, or the job is forgotten
 //	jobs/N/upload/…               UploadFile              when the job ends and keeps nothing, or is forgotten
-//	jobs/N/overflow-…             storeOversizedMessage           when the job is forgotten
-//	jobs/N/stage-S/overflow-…     storeOversizedMessage           with the stage's folder, or when the job is forgotten
+//	jobs/N/overflow-…             storeOversizedMessage   when the job is forgotten
+//	jobs/N/stage-S/overflow-…     storeOversizedMessage   with the stage's folder, or when the job is forgotten
 //	jobs/N/files/…                a planning worker       when the job is forgotten
 //	jobs/N/log/…                  a worker                when the job is forgotten
 //	bookmarks/ID/…                a worker, ConfirmResult by a later commit, or RemoveBookmark
 //	log/…                         the leader's log        by log's sweep, two snapshots later
-//	probe/…                       createStoreProbeObject        by createStoreProbeObject, at the next start
+//	probe/…                       createStoreProbeObject  by createStoreProbeObject, at the next start
 //
 // Stage 1000 holds a job's dead letters. A spill moves small outputs from the ledger to the store. A job that can be
 // retried keeps its outputs until it is forgotten, which means removed from the ledger.
@@ -158,8 +158,8 @@ func (h *storeHousekeeper) sweepMissedDeletions() {
 	}})
 }
 
-// nextJobIDWithObjects finds the first object that sorts after the given name, and returns the number of the job that owns
-// it. It returns 0 if there is no such object.
+// nextJobIDWithObjects finds the first object that sorts after the given name, and returns the number of the job that
+// owns it. It returns 0 if there is no such object.
 func (h *storeHousekeeper) nextJobIDWithObjects(ctx context.Context, name string) (uint64, error) {
 	for object, err := range h.store.List(ctx, output.Root, name) {
 		if err != nil {

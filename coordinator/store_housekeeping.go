@@ -15,9 +15,9 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-// The event loop must never wait for the store, so it passes writes and deletions to the housekeeper, which runs them
-// in the background. The housekeeper has two queues: one for spills, which move small outputs from the ledger to the
-// store, and one for deletions. Goroutines are started for a queue on demand, and end when it is empty or the term
+// The event loop must never wait for the store, so it passes writes and deletions to the storeHousekeeper, which runs
+// them in the background. The housekeeper has two queues: one for spills, which move small outputs from the ledger to
+// the store, and one for deletions. Goroutines are started for a queue on demand, and end when it is empty or the term
 // ends.
 
 const (

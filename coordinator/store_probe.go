@@ -26,8 +26,8 @@ const (
 	storeProbeRetryTimeout = time.Minute
 )
 
-// createStoreProbeObject creates the store probe. A failed write is retried in the background, and workers reach the store
-// through the coordinator until it succeeds.
+// createStoreProbeObject creates the store probe. A failed write is retried in the background, and workers reach the
+// store through the coordinator until it succeeds.
 func (c *Coordinator) createStoreProbeObject(ctx context.Context) {
 	if c.config.StoreURL == "" {
 		return
@@ -69,8 +69,8 @@ func (c *Coordinator) writeStoreProbeObject(ctx context.Context, timeout time.Du
 	return nil
 }
 
-// currentStoreProbeObject returns the name of the object that createStoreProbeObject has written, or "" if the object doesn't exist
-// yet.
+// currentStoreProbeObject returns the name of the object that createStoreProbeObject has written, or "" if the object
+// doesn't exist yet.
 func (c *Coordinator) currentStoreProbeObject() string {
 	name, _ := c.storeProbeObjectName.Load().(string)
 	return name

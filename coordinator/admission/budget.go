@@ -96,8 +96,8 @@ func (b *Budget) Release(caller string, amount int64) {
 	b.waiters = stillWaiting
 }
 
-// tryGrowReservation increases an amount that a caller has already taken, and reports whether the larger amount was available.
-// It doesn't wait.
+// tryGrowReservation increases an amount that a caller has already taken, and reports whether the larger amount was
+// available. It doesn't wait.
 func (b *Budget) tryGrowReservation(caller string, oldAmount, newAmount int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()

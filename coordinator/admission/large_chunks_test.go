@@ -17,8 +17,8 @@ import (
 )
 
 // withStoreService runs a test with a server that has memory for four uploads with large chunks.
-func withStoreService(t *testing.T, test func(*testing.T, *guardedServer)) {
-	withGuardedServer(t, 8*largeChunkReservationBytes, func(t *testing.T, g *guardedServer) {
+func withStoreService(t *testing.T, test func(*testing.T, *gatedServer)) {
+	withGatedServer(t, 8*largeChunkReservationBytes, func(t *testing.T, g *gatedServer) {
 		permitAll := func(context.Context, remote.Op, string, *workpb.LeaseProof) error { return nil }
 		remote.Register(g.gate.NewRegistrar(g.server), store.NewMemory(), permitAll, nil, nil)
 		test(t, g)
@@ -33,7 +33,7 @@ func startUpload(t *testing.T, conn *grpc.ClientConn, delay time.Duration, size 
 	return stream
 }
 
-func wantReservations(t *testing.T, g *guardedServer, want int64) {
+func wantReservations(t *testing.T, g *gatedServer, want int64) {
 	t.Helper()
 	if got := usageWhenIdle(g.gate.largeUploadChunkMemory) / largeChunkReservationBytes; got != want {
 		t.Errorf("%d uploads may send large chunks, want %d", got, want)
@@ -41,7 +41,7 @@ func wantReservations(t *testing.T, g *guardedServer, want int64) {
 }
 
 func TestLargeChunks_FrozenUploadsDoNotBlockOthers(t *testing.T) {
-	withStoreService(t, func(t *testing.T, g *guardedServer) {
+	withStoreService(t, func(t *testing.T, g *gatedServer) {
 		var frozen []*grpc.ClientConn
 		for host, reservations := range []int64{2, 3, 4, 4} {
 			frozen = append(frozen, g.dial(byte(host)))
@@ -72,7 +72,7 @@ func TestLargeChunks_FrozenUploadsDoNotBlockOthers(t *testing.T) {
 }
 
 func TestLargeChunks_NotOfferedToSmallOrSlowUploads(t *testing.T) {
-	withStoreService(t, func(t *testing.T, g *guardedServer) {
+	withStoreService(t, func(t *testing.T, g *gatedServer) {
 		startUpload(t, g.dial(1), 0, 100_000)
 		startUpload(t, g.dial(2), 4*time.Second, remote.SmallChunkBytes) // 500 kbit/s
 		wantReservations(t, g, 0)
@@ -80,7 +80,7 @@ func TestLargeChunks_NotOfferedToSmallOrSlowUploads(t *testing.T) {
 }
 
 func TestLargeChunks_RefusedUnlessServerAllowedThem(t *testing.T) {
-	withStoreService(t, func(t *testing.T, g *guardedServer) {
+	withStoreService(t, func(t *testing.T, g *gatedServer) {
 		_, err := startUpload(t, g.dial(1), 0, remote.LargeChunkBytes).CloseAndRecv()
 		wantError(t, "a large first chunk", err, api.Invalid, "at most")
 	})

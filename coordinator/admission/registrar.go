@@ -59,8 +59,8 @@ func mustFullMethodName(desc *grpc.ServiceDesc, method string) string {
 	return name
 }
 
-// gateUnaryHandler wraps a unary method's handler. The wrapper takes a permit, reserves memory for the response, and
-// writes the audit log.
+// gateUnaryHandler wraps a unary method's handler. The wrapper takes a read permit, reserves memory for the response,
+// and writes the audit log.
 func (g *Gate) gateUnaryHandler(method string, handle grpc.MethodHandler) grpc.MethodHandler {
 	return func(server any, ctx context.Context, receive func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
 		reader, done := g.newRequestReader(ctx, method)
@@ -102,7 +102,7 @@ func sleepAfterOverloadError(ctx context.Context, err error) {
 	}
 }
 
-// gateStreamHandler wraps a streaming method's handler. The wrapper takes permits and writes the audit log.
+// gateStreamHandler wraps a streaming method's handler. The wrapper takes read permits and writes the audit log.
 func (g *Gate) gateStreamHandler(method string, handle grpc.StreamHandler) grpc.StreamHandler {
 	return func(server any, stream grpc.ServerStream) error {
 		ctx := stream.Context()

@@ -45,8 +45,8 @@ const (
 // oversizedRequestAdvice is appended to the error message for a request that is too large.
 const oversizedRequestAdvice = "send a large job with SubmitLargeJob, and other data in several requests"
 
-// readPermitGroup is a group of methods that share read permits. A caller has a separate share of permits in each group,
-// so its slow or idle streams don't delay its other calls.
+// readPermitGroup is a group of methods that share read permits. A caller has a separate share of permits in each
+// group, so its slow or idle streams don't delay its other calls.
 type readPermitGroup struct {
 	name           string
 	receiveTimeout time.Duration // the time limit for one request, once its call has a permit
@@ -55,7 +55,7 @@ type readPermitGroup struct {
 // defaultReceiveTimeout is how long one request may take to arrive. It applies to most calls.
 const defaultReceiveTimeout = receiveGracePeriod + time.Second // enough for maxRequestBytes at minReceiveBytesPerSecond
 
-// The method groups.
+// The groups of methods that share read permits.
 var (
 	defaultMethodGroup = readPermitGroup{name: "calls", receiveTimeout: defaultReceiveTimeout}
 	// The time limit for an upload's request is longer than a job waits for its files.
@@ -80,12 +80,12 @@ func readPermitGroupForMethod(method string) readPermitGroup {
 type requestReader struct {
 	*admittedCall
 	readPermits       *Budget
-	groupAndCallerKey string          // the key in readPermitBudget: method group and caller
-	receiveTimeout    time.Duration   // the method group's time limit for one request
+	groupAndCallerKey string          // the key in readPermits
+	receiveTimeout    time.Duration   // the readPermitGroup's time limit for one request
 	callCtx           context.Context // the call's context
 	handlerCtx        context.Context // ends when the handler returns, which may be long after a cancellation
-	// cancelDeferredPermitRelease is set if the last read has kept its permit, which is then scheduled for release. Calling it
-	// cancels that release, and returns false if the release has already happened.
+	// cancelDeferredPermitRelease is set if the last read has kept its permit, which is then scheduled for release.
+	// Calling it cancels that release, and returns false if the release has already happened.
 	cancelDeferredPermitRelease func() bool
 }
 
@@ -160,8 +160,8 @@ func receiveWithTimeout(timeout time.Duration, receive func() (rawproto.Message,
 	}
 }
 
-// acquireReadPermit waits for a permit to read a request. It first releases the permit kept from the last read, so that a
-// caller's uploads take turns. Its timeout is longer than the time for which an idle call can hold a permit.
+// acquireReadPermit waits for a permit to read a request. It first releases the permit kept from the last read, so that
+// a caller's uploads take turns. Its timeout is longer than the time for which an idle call can hold a permit.
 func (r *requestReader) acquireReadPermit() error {
 	if r.cancelDeferredPermitRelease != nil {
 		if stillHeld := r.cancelDeferredPermitRelease(); stillHeld {
@@ -211,8 +211,8 @@ func unmarshalRequest(data []byte, into proto.Message) error {
 	return nil
 }
 
-// gatedServerStream is a server stream that reads its requests through a reader, which enforces the size and time
-// limits.
+// gatedServerStream is a server stream that reads its requests through a requestReader, which enforces the size and
+// time limits.
 type gatedServerStream struct {
 	grpc.ServerStream
 	requestReader *requestReader

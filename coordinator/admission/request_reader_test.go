@@ -25,18 +25,18 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// guardedServer is a test server with admission control. It accepts every submission. A submission with the key "hold"
+// gatedServer is a test server with admission control. It accepts every submission. A submission with the key "hold"
 // blocks until its call ends.
-type guardedServer struct {
+type gatedServer struct {
 	pb.UnimplementedJobServiceServer
 	t      *testing.T
 	gate   *Gate
 	server *grpc.Server
 }
 
-func withGuardedServer(t *testing.T, memory int64, test func(t *testing.T, g *guardedServer)) {
+func withGatedServer(t *testing.T, memory int64, test func(t *testing.T, g *gatedServer)) {
 	synctest.Test(t, func(t *testing.T) {
-		g := &guardedServer{t: t, gate: New(slog.New(slog.DiscardHandler), memory)}
+		g := &gatedServer{t: t, gate: New(slog.New(slog.DiscardHandler), memory)}
 		g.server = grpc.NewServer(g.gate.ServerOptions()...)
 		pb.RegisterJobServiceServer(g.gate.NewRegistrar(g.server), g)
 		reflection.Register(g.gate.NewRegistrar(g.server))
@@ -45,21 +45,21 @@ func withGuardedServer(t *testing.T, memory int64, test func(t *testing.T, g *gu
 	})
 }
 
-func (g *guardedServer) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
+func (g *gatedServer) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
 	if r.GetKey() == "hold" {
 		<-ctx.Done()
 	}
 	return &pb.SubmitJobResponse{}, nil
 }
 
-func (g *guardedServer) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) error {
+func (g *gatedServer) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) error {
 	return g.gate.ReceiveLargeSubmission(stream, func(r *pb.SubmitJobRequest) error {
 		_, _ = g.SubmitJob(stream.Context(), r)
 		return stream.SendAndClose(&pb.SubmitLargeJobResponse{})
 	})
 }
 
-func (g *guardedServer) UploadFile(stream pb.JobService_UploadFileServer) error {
+func (g *gatedServer) UploadFile(stream pb.JobService_UploadFileServer) error {
 	if _, err := stream.Recv(); err != nil {
 		return err
 	}
@@ -86,7 +86,7 @@ func (c fakeHostConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(1
 
 // dial returns a connection that appears to come from the host with the given number. Each host counts as a
 // separate caller.
-func (g *guardedServer) dial(host byte) *grpc.ClientConn {
+func (g *gatedServer) dial(host byte) *grpc.ClientConn {
 	listener := bufconn.Listen(1 << 20)
 	go g.server.Serve(fakeHostListener{listener, host}) //nolint:errcheck // it ends with the test
 	conn, err := grpc.NewClient("passthrough:///x", grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -125,7 +125,7 @@ func TestRequestReader_RejectsInvalidRequestsWithAdvice(t *testing.T) {
 	named := func(bytes int) []byte {
 		return mustMarshal(t, &pb.SubmitJobRequest{Spec: &pb.JobSpec{Name: strings.Repeat("x", bytes)}})
 	}
-	withGuardedServer(t, 64<<20, func(t *testing.T, g *guardedServer) {
+	withGatedServer(t, 64<<20, func(t *testing.T, g *gatedServer) {
 		conn := g.dial(1)
 		submit := func(encoded []byte, options ...grpc.CallOption) error {
 			request := &rawproto.MessageWithCallback{Data: encoded, OnWritten: func() {}}
@@ -158,7 +158,7 @@ func TestReadPermits_LimitedPerCaller(t *testing.T) {
 		},
 	} {
 		const permits = 16
-		withGuardedServer(t, 2*permits*readPermitBytes, func(t *testing.T, g *guardedServer) {
+		withGatedServer(t, 2*permits*readPermitBytes, func(t *testing.T, g *gatedServer) {
 			ctx, cancel := context.WithCancel(t.Context())
 			// Each caller gets half of the remaining permits, and at least guaranteedReadPermits.
 			for host, want := range []int64{8, 12, 14, 16, 18} {
@@ -189,7 +189,7 @@ func TestReadPermits_IdleStreamsDoNotBlockOtherCalls(t *testing.T) {
 		pb.JobService_SubmitJob_FullMethodName, pb.JobService_SubmitLargeJob_FullMethodName,
 		pb.JobService_UploadFile_FullMethodName, reflectionpb.ServerReflection_ServerReflectionInfo_FullMethodName,
 	} {
-		withGuardedServer(t, 16<<20, func(t *testing.T, g *guardedServer) {
+		withGatedServer(t, 16<<20, func(t *testing.T, g *gatedServer) {
 			conn := g.dial(1)
 			var streams []grpc.ClientStream
 			for range guaranteedReadPermits {
@@ -227,7 +227,7 @@ func TestReadPermits_IdleStreamsDoNotBlockOtherCalls(t *testing.T) {
 // that size.
 func TestLargeSubmission_ChargedForActualMemory(t *testing.T) {
 	spec := &pb.JobSpec{Source: &pb.Source{Files: slices.Repeat([]string{strings.Repeat("x", 60)}, 10_000)}}
-	withGuardedServer(t, 64<<20, func(t *testing.T, g *guardedServer) {
+	withGatedServer(t, 64<<20, func(t *testing.T, g *gatedServer) {
 		client := api.NewClient(g.dial(1))
 		for range 8 {
 			go client.Submit(t.Context(), spec, "hold") //nolint:errcheck // it ends with the test
@@ -242,7 +242,7 @@ func TestLargeSubmission_ChargedForActualMemory(t *testing.T) {
 // The memory reserved for a submission is released if its pieces don't arrive, or don't match the announced size.
 func TestLargeSubmission_FailsOnLateOrMismatchedChunks(t *testing.T) {
 	const size = 4 << 20
-	withGuardedServer(t, 64<<20, func(t *testing.T, g *guardedServer) {
+	withGatedServer(t, 64<<20, func(t *testing.T, g *gatedServer) {
 		client := pb.NewJobServiceClient(g.dial(1))
 		pause := &pb.SubmitLargeJobRequest{}
 		send := func(closes bool, pieces ...*pb.SubmitLargeJobRequest) error {
@@ -281,7 +281,7 @@ func TestLargeSubmission_FailsOnLateOrMismatchedChunks(t *testing.T) {
 }
 
 func TestLargeSubmission_LimitsListMemoryBeforeDecoding(t *testing.T) {
-	withGuardedServer(t, 100<<20, func(t *testing.T, g *guardedServer) {
+	withGatedServer(t, 100<<20, func(t *testing.T, g *gatedServer) {
 		ben, anna := api.NewClient(g.dial(1)), api.NewClient(g.dial(2))
 		submit := func(c *api.Client, key string, spec *pb.JobSpec, uploads int) error {
 			_, err := c.Submit(t.Context(), spec, key, func(r *pb.SubmitJobRequest) {

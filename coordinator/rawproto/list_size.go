@@ -15,9 +15,9 @@ const (
 	packedEntryBytes  = 8 // no allowance for growth, as a packed list is allocated at its exact size
 )
 
-// EstimateRepeatedFieldMemory estimates the memory that the lists and maps of an encoded message will need after decoding.
-// That can be a hundred times the message's size, since an empty entry is encoded in two bytes. It stops counting at
-// malformed data, and at the nesting depth that the decoder rejects.
+// EstimateRepeatedFieldMemory estimates the memory that the lists and maps of an encoded message will need after
+// decoding. That can be a hundred times the message's size, since an empty entry is encoded in two bytes. It stops
+// counting at malformed data, and at the nesting depth that the decoder rejects.
 //
 // It returns an error if a packed list or a non-repeated message field is encoded in several parts.
 // No encoder does that, and the decoder would copy the whole list for each part, which takes
@@ -70,7 +70,8 @@ func isMergedWhenEncodedTwice(field protoreflect.FieldDescriptor) bool {
 	return field.IsPacked() || field.Message() != nil && field.Cardinality() != protoreflect.Repeated
 }
 
-// estimateDecodedElementBytes estimates the memory for one occurrence of a field, not counting the lists nested inside it.
+// estimateDecodedElementBytes estimates the memory for one occurrence of a field, not counting the lists nested inside
+// it.
 func estimateDecodedElementBytes(content []byte, field protoreflect.FieldDescriptor) int64 {
 	switch {
 	case field.Cardinality() != protoreflect.Repeated:

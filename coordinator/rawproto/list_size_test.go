@@ -12,8 +12,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Bytes runs on a request before the decoder does, so it must itself survive nesting that is deep enough to
-// overflow the stack.
+// EstimateRepeatedFieldMemory runs on a request before the decoder does, so it must itself survive nesting that is deep
+// enough to overflow the stack.
 func TestRepeatedFieldMemory_LimitsRecursionDepth(t *testing.T) {
 	stage := (&pb.Stage{}).ProtoReflect().Descriptor()
 	repeat := stage.Fields().ByName("repeat")

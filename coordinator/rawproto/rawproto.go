@@ -40,11 +40,12 @@ type Message []byte
 // minPooledBufferBytes is the smallest buffer that gRPC returns to its pool.
 const minPooledBufferBytes = 1<<10 + 1
 
-// MessageWithCallback is an encoded message with a callback, OnWritten, which is called when gRPC has written or dropped the
-// message. If the connection breaks, OnWritten may never be called. Several messages may share the same Data.
+// MessageWithCallback is an encoded message with a callback, OnWritten, which is called when gRPC has written or
+// dropped the message. If the connection breaks, OnWritten may never be called. Several messages may share the same
+// Data.
 //
-// gRPC has no such callback, but it returns each buffer to its pool when it is done. A MessageWithCallback therefore acts as
-// the pool of its own buffer.
+// gRPC has no such callback, but it returns each buffer to its pool when it is done. A MessageWithCallback therefore
+// acts as the pool of its own buffer.
 type MessageWithCallback struct {
 	Data      []byte
 	OnWritten func()

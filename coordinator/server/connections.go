@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// maxPendingHandshakes limits the number of connections that are still in their handshake, so that their peer is not
-	// known yet.
+	// maxPendingHandshakes limits the number of connections that are still in their handshake, so that their peer is
+	// not known yet.
 	maxPendingHandshakes = 2_048
 	// connectionsPerWorker is how many connections are allowed for each worker: one for its session, one for the
 	// store, and a spare for reconnecting.

@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/cluster/gossip"
 )
 
-// configureWorkerRestrictions limits what workers may do: it turns on signed leases, and makes the store private to the
-// coordinators. Both features need TLS, because they rely on knowing each worker's identity.
+// configureWorkerRestrictions limits what workers may do: it turns on signed leases, and makes workers reach the store
+// through the coordinator. Both features need TLS, because they rely on knowing each worker's identity.
 func (s *Server) configureWorkerRestrictions() (err error) {
 	c := &s.config
 	if !c.TLS.Set() {

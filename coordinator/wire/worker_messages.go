@@ -148,7 +148,7 @@ func clampDuration(d *durationpb.Duration, limit time.Duration) *durationpb.Dura
 	return durationpb.New(min(max(d.AsDuration(), 0), limit))
 }
 
-// sanitizeNetworkWait clamps the reported wait for a network link to the attempt's total time. It returns nil for nil.
+// sanitizeNetworkWait clamps the reported network wait to the attempt's total time. It returns nil for nil.
 func sanitizeNetworkWait(wait *workpb.NetworkWait, limit time.Duration) *workpb.NetworkWait {
 	if wait == nil {
 		return nil

@@ -91,7 +91,8 @@ func sanitizeMeasurements(o *workpb.Outcome) {
 	}
 }
 
-// sanitizeAttemptOutputs validates what a successful attempt has produced: its output, its dead letters and any early stop.
+// sanitizeAttemptOutputs validates what a successful attempt has produced: its output, its dead letters and any early
+// stop.
 func sanitizeAttemptOutputs(o *workpb.Outcome, worker model.WorkerID) (err error) {
 	// Read the shuffle servers first, because sanitizeOutput drops them.
 	producer, partner := o.Output.GetShuffleServer(), o.Output.GetPartner()
@@ -121,8 +122,8 @@ func sanitizeAttemptOutputs(o *workpb.Outcome, worker model.WorkerID) (err error
 // maxPostponedRetryDelay limits the pause before a postponed retry.
 const maxPostponedRetryDelay = time.Minute
 
-// sanitizeBatchStopPosition validates the position at which a batch has stopped early. It returns an error if that position
-// lies outside the batch, or if the batch has made no progress.
+// sanitizeBatchStopPosition validates the position at which a batch has stopped early. It returns an error if that
+// position lies outside the batch, or if the batch has made no progress.
 func sanitizeBatchStopPosition(o *workpb.Outcome) error {
 	s := o.EarlyStop
 	from := o.Range.GetFrom()

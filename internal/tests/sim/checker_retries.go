@@ -34,7 +34,7 @@ type retryModel struct {
 	leader       *leader
 	job          *state.Job
 	def          *jobDef
-	reopened     uint64 // the job's RequiredFacts
+	reopened     uint64 // the job's FactCountAtLastReset
 	items        []itemHistory
 	leases       []placement.LeaseView       // the job's leases after the previous decision
 	granted      map[model.Fence]model.Range // those that this leader has granted, with their original ranges

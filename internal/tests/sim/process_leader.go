@@ -226,7 +226,8 @@ type work struct {
 func (l *leader) grant(g ledger.Grant) {
 	r := model.RangeFromProto(g.Lease.Range)
 	j := l.ledger.State().Job(r.Job)
-	m := work{g.Lease, model.FenceFromProto(g.Lease.Fence), r, l.w.defOf(j.EncodedSpec), l.w.unlisted(j.Plan), j.FailureRequiringWiderTypes != nil}
+	hasWiderTypes := j.FailureRequiringWiderTypes != nil
+	m := work{g.Lease, model.FenceFromProto(g.Lease.Fence), r, l.w.defOf(j.EncodedSpec), l.w.unlisted(j.Plan), hasWiderTypes}
 	l.send(g.Worker, g.Session, session.CoordinatorResponse{
 		Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), SharesSlot: m.SharesSlot, Payload: m}},
 	})

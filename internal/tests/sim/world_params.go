@@ -126,7 +126,7 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	s.MinShuffleBlocksSavedByMerge = s.MaxExchangeBatchBytes % 2
 	c.MaxInlineLeaseBytes = one(w, []int{100, 10_000, c.MaxInlineLeaseBytes})
 	c.FailoverGrace = w.between(c.Fleet.LeaseDuration/2, 2*c.Fleet.LeaseDuration)
-	// SuspensionThreshold must be at least timerLag. Otherwise the leader would mistake a late timer for a suspension of
+	// LeaderFreezeThreshold must be at least timerLag. Otherwise the leader would mistake a late timer for a freeze of
 	// its process.
 	c.LeaderFreezeThreshold = max(w.between(0, 3*time.Second), timerLag)
 	c.BackoffMax = w.between(time.Second, 4*time.Second)

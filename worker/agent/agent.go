@@ -34,9 +34,10 @@ import (
 // The agent has no goroutine of its own for the session machine. Instead, every goroutine that has an event for the
 // machine calls runLocked, and then executes the machine's orders itself. A lease takes this path:
 //
-//  1. The link's reader receives the grant, and steps the machine (handleResponse).
+//  1. The connection's reader receives the grant, and steps the machine (handleResponse).
 //  2. When a slot is free, the machine orders the lease to start, and a slot's goroutine runs it (runAttempt).
-//  3. That goroutine reports the outcome to the machine, which orders a message for the link's writer (queueMessage).
+//  3. That goroutine reports the outcome to the machine, which orders a message for the connection's writer
+//     (queueMessage).
 
 // Agent is a worker. Its state changes only inside functions that are passed to runLocked.
 type Agent struct {
@@ -74,7 +75,7 @@ type Agent struct {
 	pythonEnvsByName map[string]python.Environment
 
 	sessionConn            *sessionConn         // nil before the first connection
-	lastCoordinatorLogName []byte               // the log of the last attached session; nil before the first
+	lastCoordinatorLogName []byte               // the log's name in the last attached session; nil before the first
 	lastDisconnect         disconnectInfo       // why the last session ended
 	jobsByNumber           map[uint64]*jobState // the jobs that the coordinator has sent
 	attemptsByFence        map[session.Fence]*activeAttempt
@@ -101,8 +102,8 @@ type activeAttempt struct {
 	leaseTimeoutCtx    atomic.Pointer[context.Context]
 	stuckAfterCancelAt time.Time // once the attempt is cancelled, its deadline for returning; see pollForStuckAttempt
 
-	// streamExecutorConns is used if the attempt runs a stream's driver. It passes the driver the connections from executors
-	// on this worker. prepareLocalStreamDriver creates the channel.
+	// streamExecutorConns is used if the attempt runs a stream's driver. It passes the driver the connections from
+	// executors on this worker. prepareLocalStreamDriver creates the channel.
 	streamExecutorConns chan io.ReadWriteCloser
 }
 

@@ -17,7 +17,8 @@ import (
 // This file executes the session machine's orders to start and kill leases, and reports each attempt's outcome back to
 // the machine. Package attempt does the actual work.
 
-// startAttempt passes a lease to a free slot. A slot sharer needs no slot, and runs in its own goroutine.
+// startAttempt passes a lease to a free slot. A slot-sharing lease needs no slot of its own, and runs in its own
+// goroutine.
 func (a *Agent) startAttempt(lease session.Lease) {
 	active := lease.Payload.(*activeAttempt)
 	active.ctx, active.cancel = context.WithCancelCause(a.ctx)

@@ -16,11 +16,13 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// A link is the gRPC stream that carries one session. The session machine decides when to open one, and the link then
-// uses two goroutines: runSessionConn dials the coordinator and reads its responses, while writeRequests sends what the agent
-// has queued. When either fails, handleConnectionBroken reports that to the machine, which schedules the next link.
+// Each session has its own connection, which carries one gRPC stream. The session machine decides when to open a
+// connection, which then uses two goroutines: runSessionConn dials the coordinator and reads its responses, while
+// writeRequests sends what the agent has queued. When either fails, handleConnectionBroken reports that to the machine,
+// which schedules the next connection.
 //
-// A link's goroutines can outlive their session, so their handlers first check that the link is still Agent.sessionConn.
+// These goroutines can outlive their session, so their handlers first check that their connection is still
+// Agent.sessionConn.
 
 // sessionConn is one session's stream, over its own connection. Messages that queue up during a write are
 // merged and sent together, so a heartbeat waits for one write at most.
@@ -31,10 +33,10 @@ type sessionConn struct {
 
 	// The agent's mutex guards these.
 	needsFlush bool // addToUnsentRequest was called since the last flush
-	// grpcClient is set while the stream is open, and only if an ConnActivityTracker has made the connection.
+	// grpcClient is set while the stream is open, and only if a ConnActivityTracker has made the connection.
 	grpcClient *activityTrackingClient
-	// remoteAddress is the address of the stream's other end, and expectedLogName is AttachPolicy.ExpectedLogName for that
-	// address. Both are empty until the stream is open.
+	// remoteAddress is the address of the stream's other end, and expectedLogName is AttachPolicy.ExpectedLogName for
+	// that address. Both are empty until the stream is open.
 	remoteAddress       string
 	expectedLogName     []byte
 	isCoordinatorRemote bool // the other end is on another machine
@@ -54,19 +56,19 @@ func (a *Agent) openSessionConn(number session.Number) {
 	a.forgetJobContexts()
 
 	ctx, cancel := context.WithCancel(a.ctx)
-	l := &sessionConn{
+	c := &sessionConn{
 		sessionNumber: number,
 		cancel:        cancel,
 		wakeWriter:    make(chan struct{}, 1),
 		unsentRequest: &workpb.SessionRequest{},
 	}
-	a.sessionConn = l
+	a.sessionConn = c
 
 	leader := cmp.Or(a.lastDisconnect.err, &api.Error{}).Leader // set if the last session ended with a redirect
 	a.goroutines.Go(func() {
-		err := a.runSessionConn(ctx, l, leader)
+		err := a.runSessionConn(ctx, c, leader)
 		cancel()
-		a.runLocked(func() { a.handleConnectionBroken(l, err) })
+		a.runLocked(func() { a.handleConnectionBroken(c, err) })
 	})
 }
 
@@ -77,7 +79,7 @@ func (a *Agent) closeSessionConn() {
 }
 
 // runSessionConn opens the stream and reads it until it ends.
-func (a *Agent) runSessionConn(ctx context.Context, l *sessionConn, leader string) error {
+func (a *Agent) runSessionConn(ctx context.Context, c *sessionConn, leader string) error {
 	conn, err := a.config.Dial(leader)
 	if err != nil {
 		return err
@@ -89,19 +91,19 @@ func (a *Agent) runSessionConn(ctx context.Context, l *sessionConn, leader strin
 	}
 
 	a.runLocked(func() {
-		l.grpcClient, _ = conn.(*activityTrackingClient)
+		c.grpcClient, _ = conn.(*activityTrackingClient)
 		if p, ok := peer.FromContext(stream.Context()); ok {
-			l.remoteAddress = p.Addr.String()
-			l.isCoordinatorRemote = isPeerOnOtherMachine(p)
+			c.remoteAddress = p.Addr.String()
+			c.isCoordinatorRemote = isPeerOnOtherMachine(p)
 		}
-		l.expectedLogName = a.config.AttachPolicy.ExpectedLogName(l.remoteAddress)
-		a.stepSession(session.ConnectionOpened{Session: l.sessionNumber})
+		c.expectedLogName = a.config.AttachPolicy.ExpectedLogName(c.remoteAddress)
+		a.stepSession(session.ConnectionOpened{Session: c.sessionNumber})
 	})
 
 	writerDone := make(chan error, 1)
-	go func() { writerDone <- l.writeRequests(ctx, stream) }()
-	err = a.readResponses(ctx, l, stream)
-	l.cancel()
+	go func() { writerDone <- c.writeRequests(ctx, stream) }()
+	err = a.readResponses(ctx, c, stream)
+	c.cancel()
 	writeErr := <-writerDone
 	if errors.Is(err, io.EOF) {
 		// Prefer the writer's error, because EOF only says that the stream has ended.
@@ -110,8 +112,8 @@ func (a *Agent) runSessionConn(ctx context.Context, l *sessionConn, leader strin
 	return err
 }
 
-// readResponses passes on the coordinator's messages until the link ends.
-func (a *Agent) readResponses(ctx context.Context, l *sessionConn, stream workpb.WorkerService_SessionClient) error {
+// readResponses passes on the coordinator's messages until the connection ends.
+func (a *Agent) readResponses(ctx context.Context, c *sessionConn, stream workpb.WorkerService_SessionClient) error {
 	var attached *workpb.Attached
 	for {
 		response, err := stream.Recv()
@@ -129,8 +131,8 @@ func (a *Agent) readResponses(ctx context.Context, l *sessionConn, stream workpb
 
 		current := attached
 		a.runLocked(func() {
-			a.handleResponse(l, response)
-			if l == a.sessionConn && response.GetStoreProbe() != "" {
+			a.handleResponse(c, response)
+			if c == a.sessionConn && response.GetStoreProbe() != "" {
 				a.startDirectStoreAccessLoop(current, probe)
 			}
 		})
@@ -138,8 +140,8 @@ func (a *Agent) readResponses(ctx context.Context, l *sessionConn, stream workpb
 }
 
 // handleResponse handles a message from the coordinator.
-func (a *Agent) handleResponse(l *sessionConn, response *workpb.SessionResponse) {
-	if l != a.sessionConn {
+func (a *Agent) handleResponse(c *sessionConn, response *workpb.SessionResponse) {
+	if c != a.sessionConn {
 		return
 	}
 
@@ -158,7 +160,7 @@ func (a *Agent) handleResponse(l *sessionConn, response *workpb.SessionResponse)
 	for _, job := range response.GetStoppedJobs() {
 		a.queueJobCleanup(job)
 	}
-	a.stepSession(session.ResponseReceived{Session: l.sessionNumber, Response: a.responseFromProto(response)})
+	a.stepSession(session.ResponseReceived{Session: c.sessionNumber, Response: a.responseFromProto(response)})
 
 	a.handleRatePermits(response)
 	a.handleLocalOutputOrders(response)

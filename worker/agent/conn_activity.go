@@ -14,9 +14,9 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// ConnActivityTracker makes a worker's connections to its coordinators, and records when bytes arrive on them. These bytes
-// show that the coordinator is alive. Waiting for whole messages isn't enough: on a saturated link, one message
-// may take longer than the worker's timeout. The zero value is ready to use.
+// ConnActivityTracker makes a worker's connections to its coordinators, and records when bytes arrive on them. These
+// bytes show that the coordinator is alive. Waiting for whole messages isn't enough: on a saturated network, one
+// message may take longer than the worker's timeout. The zero value is ready to use.
 type ConnActivityTracker struct{ anyConnLastByteAt atomicTime }
 
 // atomicTime holds the time at which data last arrived or was acknowledged. It is nil until that first happens.
@@ -31,7 +31,7 @@ func (t *ConnActivityTracker) NewClient(target string, creds credentials.Transpo
 	return client, err
 }
 
-// activityTrackingClient is the Conn that ActivityTracker.NewClient returns.
+// activityTrackingClient is the Conn that ConnActivityTracker.NewClient returns.
 type activityTrackingClient struct {
 	*grpc.ClientConn
 	lastByteAt        atomicTime  // on this connection
@@ -44,15 +44,18 @@ type activityTrackingCreds struct {
 	clientToMarkActive *activityTrackingClient
 }
 
-func (c activityTrackingCreds) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return c.TransportCredentials.ClientHandshake(ctx, authority, &activityTrackingConn{Conn: raw, clientToMarkActive: c.clientToMarkActive})
+func (c activityTrackingCreds) ClientHandshake(
+	ctx context.Context, authority string, raw net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
+	conn := &activityTrackingConn{Conn: raw, clientToMarkActive: c.clientToMarkActive}
+	return c.TransportCredentials.ClientHandshake(ctx, authority, conn)
 }
 
 // minActivityBytes is how many bytes must cross a connection, in either direction, before a read counts as activity.
 // Pings alone must not count, because gRPC answers them even if the coordinator is stuck.
 const minActivityBytes = 4 << 10
 
-// activityTrackingConn records its activity in its client.
+// activityTrackingConn marks its client as active when enough bytes have crossed the connection.
 type activityTrackingConn struct {
 	net.Conn
 	clientToMarkActive *activityTrackingClient
@@ -84,11 +87,11 @@ func (a *Agent) tickSession() {
 	toSessionTime := func(last *atomicTime) session.Time {
 		return session.Time(cmp.Or(last.Load(), &a.startedAt).Sub(a.startedAt))
 	}
-	if l := a.sessionConn; l != nil && l.grpcClient != nil {
+	if c := a.sessionConn; c != nil && c.grpcClient != nil {
 		a.stepSession(session.BytesReceived{
-			Session:           l.sessionNumber,
-			SessionLastByteAt: toSessionTime(&l.grpcClient.lastByteAt),
-			AnyConnLastByteAt: toSessionTime(l.grpcClient.anyConnLastByteAt),
+			Session:           c.sessionNumber,
+			SessionLastByteAt: toSessionTime(&c.grpcClient.lastByteAt),
+			AnyConnLastByteAt: toSessionTime(c.grpcClient.anyConnLastByteAt),
 		})
 	}
 	a.stepSession(session.Ticked{})

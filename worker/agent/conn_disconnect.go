@@ -9,8 +9,8 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// When a link ends, the agent classifies the error, and the session machine decides from that class whether and when
-// to reconnect. A worker without a coordinator retries about once a second, so its log lines are rate-limited.
+// When a connection ends, the agent classifies the error, and the session machine decides from that class whether and
+// when to reconnect. A worker without a coordinator retries about once a second, so its log lines are rate-limited.
 
 // disconnectInfo records why the last session ended. It is reset when the worker attaches again.
 type disconnectInfo struct {
@@ -19,9 +19,10 @@ type disconnectInfo struct {
 	logWindowStartedAt time.Time
 }
 
-// handleConnectionBroken handles the end of a session. It does nothing if the worker has already started a newer session.
-func (a *Agent) handleConnectionBroken(l *sessionConn, err error) {
-	if l != a.sessionConn {
+// handleConnectionBroken handles the end of a session. It does nothing if the worker has already started a newer
+// session.
+func (a *Agent) handleConnectionBroken(c *sessionConn, err error) {
+	if c != a.sessionConn {
 		return
 	}
 	if err == nil {
@@ -31,14 +32,14 @@ func (a *Agent) handleConnectionBroken(l *sessionConn, err error) {
 	a.lastDisconnect.err = api.AsError(err)
 	reason := classifyConnectionError(a.lastDisconnect.err)
 	if leader := a.lastDisconnect.err.Leader; leader != "" {
-		a.config.AttachPolicy.RecordRedirect(l.remoteAddress, leader)
+		a.config.AttachPolicy.RecordRedirect(c.remoteAddress, leader)
 	}
-	a.logDisconnect(l, reason)
-	a.stepSession(session.ConnectionBroken{Session: l.sessionNumber, Reason: reason})
+	a.logDisconnect(c, reason)
+	a.stepSession(session.ConnectionBroken{Session: c.sessionNumber, Reason: reason})
 }
 
-// classifyConnectionError classifies the error that ended a session. A name conflict is temporary, because the other worker
-// may exit. An incompatible version or a wrong certificate is permanent.
+// classifyConnectionError classifies the error that ended a session. A name conflict is temporary, because the other
+// worker may exit. An incompatible version or a wrong certificate is permanent.
 func classifyConnectionError(err *api.Error) session.BreakReason {
 	switch {
 	case err.Code == api.NotLeader && err.Leader != "":
@@ -59,7 +60,7 @@ const logRepeatInterval = 30 * time.Second
 const maxDisconnectLogLines = 5
 
 // logDisconnect logs the error in a.lastDisconnect, unless it is a redirect or would flood the log.
-func (a *Agent) logDisconnect(l *sessionConn, reason session.BreakReason) {
+func (a *Agent) logDisconnect(c *sessionConn, reason session.BreakReason) {
 	last := &a.lastDisconnect
 	if time.Since(last.logWindowStartedAt) >= logRepeatInterval {
 		last.loggedMessages = nil
@@ -74,7 +75,7 @@ func (a *Agent) logDisconnect(l *sessionConn, reason session.BreakReason) {
 	}
 	last.loggedMessages = append(last.loggedMessages, message)
 
-	log := a.logger.With("session", uint64(l.sessionNumber), "error", message)
+	log := a.logger.With("session", uint64(c.sessionNumber), "error", message)
 	switch reason {
 	case session.BreakRefusedTemporarily:
 		log.Warn("the coordinator refuses the worker; retrying for a limited time", "for", session.RefusalRetryTimeout)

@@ -10,47 +10,47 @@ import (
 )
 
 // The agent never writes to the coordinator under its mutex, because a write can block. Instead, it merges whatever it
-// has to send into the link's one unsent request (addToUnsentRequest), and wakes the link's writer (flush). The writer
-// takes that request (takeNextRequest) and sends it, while the next one accumulates.
+// has to send into the connection's one unsent request (addToUnsentRequest), and wakes its writer goroutine (flush).
+// The writer takes that request (takeNextRequest) and sends it, while the next one accumulates.
 
 // addToUnsentRequest calls add to extend the unsent request, for the next flush. The caller holds Agent.mu.
-func (l *sessionConn) addToUnsentRequest(add func(*workpb.SessionRequest)) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	add(l.unsentRequest)
-	l.needsFlush = true
+func (c *sessionConn) addToUnsentRequest(add func(*workpb.SessionRequest)) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	add(c.unsentRequest)
+	c.needsFlush = true
 }
 
 // flush wakes the writer if something was queued. The receiver may be nil.
-func (l *sessionConn) flush() {
-	if l == nil || !l.needsFlush {
+func (c *sessionConn) flush() {
+	if c == nil || !c.needsFlush {
 		return
 	}
-	l.needsFlush = false
+	c.needsFlush = false
 	select {
-	case l.wakeWriter <- struct{}{}:
+	case c.wakeWriter <- struct{}{}:
 	default:
 	}
 }
 
-// writeRequests sends the queued messages until the link ends.
-func (l *sessionConn) writeRequests(ctx context.Context, stream workpb.WorkerService_SessionClient) error {
+// writeRequests sends the queued messages until the connection ends.
+func (c *sessionConn) writeRequests(ctx context.Context, stream workpb.WorkerService_SessionClient) error {
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-l.wakeWriter:
+		case <-c.wakeWriter:
 		}
 
 		// Yield first, so that other goroutines can add to the message.
 		runtime.Gosched()
 		for {
-			next := l.takeNextRequest()
+			next := c.takeNextRequest()
 			if next == nil {
 				break
 			}
 			if err := sendInChunks(stream, next); err != nil {
-				l.cancel()
+				c.cancel()
 				return err
 			}
 		}
@@ -62,17 +62,17 @@ func (l *sessionConn) writeRequests(ctx context.Context, stream workpb.WorkerSer
 const maxOutcomeBytesPerRequest = 512 << 10
 
 // takeNextRequest removes and returns the next message; nil if nothing is queued.
-func (l *sessionConn) takeNextRequest() *workpb.SessionRequest {
-	l.mu.Lock()
-	defer l.mu.Unlock()
+func (c *sessionConn) takeNextRequest() *workpb.SessionRequest {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 
-	next := l.unsentRequest
+	next := c.unsentRequest
 	if isEmptyRequest(next) {
 		return nil
 	}
-	l.unsentRequest = &workpb.SessionRequest{}
-	if l.unsentOutcomeBytes <= maxOutcomeBytesPerRequest {
-		l.unsentOutcomeBytes = 0
+	c.unsentRequest = &workpb.SessionRequest{}
+	if c.unsentOutcomeBytes <= maxOutcomeBytesPerRequest {
+		c.unsentOutcomeBytes = 0
 		return next
 	}
 
@@ -82,9 +82,9 @@ func (l *sessionConn) takeNextRequest() *workpb.SessionRequest {
 		bytes += proto.Size(next.Outcomes[count])
 		count++
 	}
-	l.unsentRequest.Outcomes = next.Outcomes[count:]
+	c.unsentRequest.Outcomes = next.Outcomes[count:]
 	next.Outcomes = next.Outcomes[:count]
-	l.unsentOutcomeBytes -= int64(bytes)
+	c.unsentOutcomeBytes -= int64(bytes)
 	return next
 }
 
@@ -94,7 +94,7 @@ func isEmptyRequest(r *workpb.SessionRequest) bool {
 }
 
 // maxRequestChunkBytes is the maximum size of a message to the coordinator. Leases are renewed only when a message
-// arrives, so each message must cross a slow link within a few seconds.
+// arrives, so each message must cross a slow connection within a few seconds.
 const maxRequestChunkBytes = 32 << 10
 
 // sendInChunks sends a request, in chunks if it is too large for one message.

@@ -36,8 +36,8 @@ func (a *Agent) responseFromProto(msg *workpb.SessionResponse) session.Coordinat
 	return response
 }
 
-// leaseFromProto converts a grant. Grants must be converted in order of arrival, because restoreOmittedGrantFields records each one
-// for the next to refer to.
+// leaseFromProto converts a grant. Grants must be converted in order of arrival, because restoreOmittedGrantFields
+// records each one for the next to refer to.
 func (a *Agent) leaseFromProto(lease *workpb.Lease) session.Lease {
 	job := a.jobsByNumber[lease.GetRange().GetJob()].restoreOmittedGrantFields(lease)
 	return session.Lease{

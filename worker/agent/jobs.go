@@ -50,8 +50,8 @@ func (a *Agent) forgetJobContexts() {
 	}
 }
 
-// restoreOmittedGrantFields fills in the inputs that the coordinator has left out of a grant. It returns the grant's context, or
-// nil if that is unknown. A new context replaces the earlier context of the grant's stage.
+// restoreOmittedGrantFields fills in the inputs that the coordinator has left out of a grant. It returns the grant's
+// context, or nil if that is unknown. A new context replaces the earlier context of the grant's stage.
 func (j *jobState) restoreOmittedGrantFields(grant *workpb.Lease) *workpb.JobContext {
 	if j == nil {
 		return nil
@@ -75,8 +75,8 @@ func (j *jobState) restoreOmittedGrantFields(grant *workpb.Lease) *workpb.JobCon
 	return found
 }
 
-// takeJobContextByDigest returns the context with the given digest, or nil. It prefers a context that a stage already uses to one
-// from contextsAwaitingGrant, because the coordinator sends a context only if no stage has it.
+// takeJobContextByDigest returns the context with the given digest, or nil. It prefers a context that a stage already
+// uses to one from contextsAwaitingGrant, because the coordinator sends a context only if no stage has it.
 func (j *jobState) takeJobContextByDigest(digest string) *workpb.JobContext {
 	for _, c := range j.contextByStage {
 		if c.GetDigest() == digest {

@@ -52,8 +52,8 @@ func (a *Agent) planJob(ctx context.Context, job *workpb.JobContext, files *uplo
 	return plan, nil
 }
 
-// checkPlanFitsLocalMemory refuses the plan of a local run if the steps of a stage together declare more memory than the only
-// worker has. The job would otherwise wait for a larger worker.
+// checkPlanFitsLocalMemory refuses the plan of a local run if the steps of a stage together declare more memory than
+// the only worker has. The job would otherwise wait for a larger worker.
 func (a *Agent) checkPlanFitsLocalMemory(job *workpb.JobContext, plan *workpb.Plan) error {
 	if !a.config.IsSingleUser || a.config.SSHHostCount > 0 {
 		return nil

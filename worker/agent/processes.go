@@ -134,7 +134,8 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	if s.cpusPerProcess > 0 || !a.OnlyBatch {
 		attempt.Threads = min(max(s.cpusPerProcess, 1), s.pool.slotCount)
 	}
-	// A slot sharer is granted only one slot's memory, which must not lower the shared process's limit below --memory.
+	// A slot-sharing lease is granted only one slot's memory, which must not lower the shared process's limit below
+	// --memory.
 	attempt.MemoryBytes = max(a.MemoryBytes, s.processMemoryBytes)
 	attempt.MemoryRemedy = s.outOfMemoryAdvice
 	for i := range a.LeasedGPUs.All() {

@@ -109,8 +109,8 @@ func (s *pooledStep) findEvictionVictim(gpus needs.Devices) (victim *pooledProce
 	return victim, used.Lacking(gpus, s.gpuShare) != 0
 }
 
-// needsProcessConcurrently reports whether a process is needed at the same time as the step. This is true if it serves the same
-// leases, or belongs to another stage of the same pipeline.
+// needsProcessConcurrently reports whether a process is needed at the same time as the step. This is true if it serves
+// the same leases, or belongs to another stage of the same pipeline.
 func (s *pooledStep) needsProcessConcurrently(process *pooledProcess, gpus needs.Devices) bool {
 	if process.owningStep.job == s.job {
 		return process.leasedGPUs == gpus
@@ -139,8 +139,9 @@ func (p *processPool) releaseProcess(process *pooledProcess) {
 // staleProcessIdleTime is how long a process must be idle before it is ended to free memory for another job.
 const staleProcessIdleTime = 30 * time.Second
 
-// EndOtherJobsIdleProcesses is called before a batch of the given job starts. It ends the processes of other jobs that have
-// been idle for staleProcessIdleTime, such as the processes of a paused job. It spares those that the job might reuse.
+// EndOtherJobsIdleProcesses is called before a batch of the given job starts. It ends the processes of other jobs that
+// have been idle for staleProcessIdleTime, such as the processes of a paused job. It spares those that the job might
+// reuse.
 func (p *processPool) EndOtherJobsIdleProcesses(ctx context.Context, job *workpb.JobContext, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

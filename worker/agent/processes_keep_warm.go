@@ -1,7 +1,7 @@
 package agent
 
 // With --keep-warm, a process stays in the pool after its step has closed. It still counts against the worker's slots
-// and GPUs, and can be ended to make room like any idle process. A step of another job adopts the process if that step
+// and GPUs, and can be ended to make room like any idle process. A step of another job reuses the process if that step
 // would otherwise start an identical one. The coordinator takes no part in this, except that it names the banned users.
 
 import (
@@ -79,7 +79,7 @@ func withoutJobSettings(planned *workpb.Step) *workpb.Step {
 	return step
 }
 
-// retainedJobUploads is a process's hold on the uploaded files of a job.
+// retainedJobUploads keeps the uploaded files of a job on disk for a process.
 type retainedJobUploads struct {
 	job     uint64
 	release func() error
@@ -101,8 +101,8 @@ func (s *pooledStep) wrapToRetainUploads(process *pooledProcess, programs func()
 	}
 }
 
-// warnOfWritesToUploadFolder warns if a process has written files among the uploads, which the worker will delete. A reused
-// process still works in the folders of the job that started it.
+// warnOfWritesToUploadFolder warns if a process has written files among the uploads, which the worker will delete. A
+// reused process still works in the folders of the job that started it.
 func (s *pooledStep) warnOfWritesToUploadFolder(process *pooledProcess, a *processor.Attempt) {
 	job := s.job.GetJob()
 	s.pool.mu.Lock()
@@ -113,8 +113,8 @@ func (s *pooledStep) warnOfWritesToUploadFolder(process *pooledProcess, a *proce
 	command.WarnOfDeletion(a, s.pool.uploads.FindWritten(job))
 }
 
-// EvictToReleaseUploads ends the processes that have outlived their steps and hold uploaded files, so that a finished job
-// never takes disk space from a running one.
+// EvictToReleaseUploads ends the processes that have outlived their steps and hold uploaded files, so that a finished
+// job never takes disk space from a running one.
 func (p *processPool) EvictToReleaseUploads() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -152,15 +152,15 @@ func (p *pooledProcess) isReusable() bool { return p.reuseKey != processReuseKey
 
 func (p *pooledProcess) isKeptWarm() bool { return p.keepWarmTimer != nil }
 
-// mayBeReusedBy reports whether a job might adopt the process. It can't compare steps, because the job's first leases
+// mayBeReusedBy reports whether a job might reuse the process. It can't compare steps, because the job's first leases
 // may be for planning or for earlier stages.
 func (p *pooledProcess) mayBeReusedBy(job *workpb.JobContext) bool {
 	return p.isReusable() && keepWarmDuration(job) > 0 && p.reuseKey.user == job.GetUser()
 }
 
-// tryReuseIdleProcess takes over an idle process with the given key for one batch, or returns nil. The process's previous
-// step may still be open, because a queued job can start before the worker learns that the previous job has ended. The
-// caller holds the pool's mutex.
+// tryReuseIdleProcess takes over an idle process with the given key for one batch, or returns nil. The process's
+// previous step may still be open, because a queued job can start before the worker learns that the previous job has
+// ended. The caller holds the pool's mutex.
 func (s *pooledStep) tryReuseIdleProcess(key processReuseKey, a *processor.Attempt) *pooledProcess {
 	for _, process := range slices.Backward(s.pool.processes) {
 		isMatch := process.isIdle() && process.isReusable() && process.reuseKey == key
@@ -189,7 +189,7 @@ func (s *pooledStep) startKeepWarmTimers() {
 	}
 }
 
-// endOwnIdleProcesses ends the processes of a closed step that no other step has adopted.
+// endOwnIdleProcesses ends the processes of a closed step that no other step has taken over.
 func (s *pooledStep) endOwnIdleProcesses() {
 	s.pool.mu.Lock()
 	defer s.pool.mu.Unlock()

@@ -31,8 +31,8 @@ func (j *jobState) getOrCreateRatePermits(step uint32) *ratePermits {
 	return j.ratePermitsByStep[step]
 }
 
-// takePermitOrEnqueue requests a permit for a call. If a spare permit is available, it closes the channel granted at once.
-// Otherwise it queues the call. It reports whether the caller must ask the leader for more permits.
+// takePermitOrEnqueue requests a permit for a call. If an unused permit is available, it closes the channel granted at
+// once. Otherwise it queues the call. It reports whether the caller must ask the leader for more permits.
 func (p *ratePermits) takePermitOrEnqueue(granted chan struct{}, now time.Time) (mustRequest bool) {
 	if p.unusedPermitCount > 0 && now.Before(p.unusedPermitsExpireAt) {
 		p.unusedPermitCount--
@@ -43,7 +43,7 @@ func (p *ratePermits) takePermitOrEnqueue(granted chan struct{}, now time.Time) 
 	return len(p.waitingCalls) == 1
 }
 
-// distributePermits gives newly received permits to the waiting calls, and keeps the rest as spares.
+// distributePermits gives newly received permits to the waiting calls, and keeps the rest for later calls.
 func (p *ratePermits) distributePermits(calls int, now time.Time) {
 	n := min(calls, len(p.waitingCalls))
 	for _, granted := range p.waitingCalls[:n] {

@@ -77,7 +77,8 @@ func (a *Agent) handleLocalOutputOrders(response *workpb.SessionResponse) {
 func (a *Agent) migrateJobOutputs(job uint64) {
 	a.shuffleServer.MigrateJobOutputsToStore(a.ctx, job)
 	a.runLocked(func() {
-		// Respond in the current session, because on a bad link a migration may outlast every session that orders it.
+		// Respond in the current session, because on an unreliable network a migration may outlast every session that
+		// orders it.
 		if a.sessionMachine.IsAttached() {
 			a.sessionConn.addToUnsentRequest(func(request *workpb.SessionRequest) {
 				request.MigratedJobs = append(request.MigratedJobs, job)

@@ -13,8 +13,8 @@ import (
 )
 
 // A coordinator can declare its store private, which means that workers must reach it only through the coordinator,
-// where their access is checked. To detect a setup that defeats this, a worker tries to read the coordinator's probe,
-// a test object in the store, and must fail. The check only finds mistakes, because a hostile worker can lie.
+// where their access is checked. To detect a setup that defeats this, a worker tries to read the coordinator's probe
+// object, a test object in the store, and must fail. The check only finds mistakes, because a hostile worker can lie.
 
 // privacyCheckWaitLimit is how long the first session waits while the worker checks that it can't read a private store.
 // With a bucket or a stuck mount, the check can take longer; it then continues in the background.
@@ -28,8 +28,8 @@ type storePrivacyCheck struct {
 	canReadPrivateStore    atomic.Bool
 }
 
-// checkPrivateStoreUnreadable ends the session if the coordinator's store should be private but this worker can read it. The
-// worker reports this in its next attach, and the coordinator then refuses the worker.
+// checkPrivateStoreUnreadable ends the session if the coordinator's store should be private but this worker can read
+// it. The worker reports this in its next attach, and the coordinator then refuses the worker.
 func (a *Agent) checkPrivateStoreUnreadable(ctx context.Context, attached *workpb.Attached, probe string) error {
 	if !attached.GetIsStorePrivate() || probe == "" {
 		return nil
@@ -57,8 +57,9 @@ func (a *Agent) checkPrivateStoreUnreadable(ctx context.Context, attached *workp
 	return nil
 }
 
-// canReadStoreProbeObject reports whether the worker can read the probe, a test object in the coordinator's store. If the store is
-// a folder, canReadStoreProbeObject reads the file directly, because opening the folder as a store needs write access.
+// canReadStoreProbeObject reports whether the worker can read the probe object in the coordinator's store. If the store
+// is a folder, canReadStoreProbeObject reads the file directly, because opening the folder as a store needs write
+// access.
 func (a *Agent) canReadStoreProbeObject(address, probe string) bool {
 	if !location.IsURL(address) {
 		content, err := os.ReadFile(filepath.Join(address, probe))

@@ -22,16 +22,16 @@ type storeRouter struct {
 	coordinatorStore    *remote.Client
 	coordinatorDataConn *remote.Link // carries the calls of coordinatorStore, and the streams that the coordinator relays
 	isStoreOffMachine   atomic.Bool  // the coordinator is on another machine, or its store is a bucket
-	// isDirectAccessUnavailable means that calls go through the coordinator because direct access is disabled or its probe
-	// has failed. It is false while the first search for the store is still running.
+	// isDirectAccessUnavailable means that calls go through the coordinator because direct access is disabled or the
+	// check for it has failed. It is false while the first search for the store is still running.
 	isDirectAccessUnavailable atomic.Bool
-	// coordinatorNetworkPath is the network link to the coordinator. On a host of run --ssh, it leads to the user's
+	// coordinatorNetworkPath is the network path to the coordinator. On a host of run --ssh, it leads to the user's
 	// machine.
 	coordinatorNetworkPath linkwait.Link
 
 	// The agent's mutex guards the fields below.
 	storesByAddress        map[string]store.Store // the stores that were opened directly
-	storeProbeObjectName   string                 // the name of the current coordinator's probe; see checkStoreHasProbeObject
+	storeProbeObjectName   string                 // from the current coordinator; see checkStoreHasProbeObject
 	cancelDirectAccessLoop context.CancelFunc     // ends the retries of runDirectStoreAccessLoop
 }
 
@@ -84,7 +84,7 @@ func (s *storeRouter) CrossesNetwork() bool {
 	return s.isStoreOffMachine.Load() || store.CrossesNetwork(s.activeStore())
 }
 
-// activeNetworkPath returns the network link that objects travel over. It is meaningful only if CrossesNetwork is true.
+// activeNetworkPath returns the network path that objects travel over. It is meaningful only if CrossesNetwork is true.
 func (s *storeRouter) activeNetworkPath() linkwait.Link {
 	if s.directStore.Load() != nil {
 		return linkwait.Store

@@ -197,7 +197,7 @@ func TestStoreAccess_CompressesOnlyOverNetwork(t *testing.T) {
 	}
 }
 
-// brokenMount is direct access that passes the probe, but fails at the end of each output.
+// brokenMount is direct access that finds the probe object, but fails at the end of each output.
 type brokenMount struct {
 	store.Store
 	failures atomic.Int32

@@ -18,12 +18,12 @@ import (
 )
 
 // The address of the coordinator's store may mean something else on a worker: the same path can be a shared mount on
-// one machine and an unrelated folder on another. The coordinator therefore writes a probe, a test object whose content
-// is its own name. A worker uses the store directly only after it has read that probe and written an object of its own.
-// Until then, and again after a direct call has failed, the storeRouter sends all calls through the coordinator.
+// one machine and an unrelated folder on another. The coordinator therefore writes a probe object, whose content
+// is its own name. A worker uses the store directly only after it has read that object and written an object of its
+// own. Until then, and again after a direct call has failed, the storeRouter sends all calls through the coordinator.
 
-// startDirectStoreAccessLoop starts looking for the probe with the given name. It does nothing if the worker has already found
-// that probe. The name is empty until the coordinator has created the object.
+// startDirectStoreAccessLoop starts looking for the probe object with the given name. It does nothing if the worker has
+// already found that object. The name is empty until the coordinator has created the object.
 func (a *Agent) startDirectStoreAccessLoop(attached *workpb.Attached, probe string) {
 	router := a.storeRouter
 	if router == nil {
@@ -53,9 +53,9 @@ func (a *Agent) startDirectStoreAccessLoop(attached *workpb.Attached, probe stri
 // storeSearchInterval is the pause between two tries to access the store directly.
 const storeSearchInterval = time.Minute
 
-// runDirectStoreAccessLoop tries to access the coordinator's store directly, whenever the worker lacks direct access, until
-// searchCtx ends. opened is the store if an earlier search has opened it, and otherwise nil. The agent doesn't wait for
-// runDirectStoreAccessLoop at exit, because a file system may hang.
+// runDirectStoreAccessLoop tries to access the coordinator's store directly, whenever the worker lacks direct access,
+// until searchCtx ends. opened is the store if an earlier search has opened it, and otherwise nil. The agent doesn't
+// wait for runDirectStoreAccessLoop at exit, because a file system may hang.
 func (a *Agent) runDirectStoreAccessLoop(searchCtx context.Context, address, probe string, opened store.Store) {
 	isFirstTry := true
 	// checkDirectAccess opens the store if necessary. The store stays open for later tries, even if a check fails.
@@ -132,8 +132,8 @@ func (a *Agent) isInDataRoot(address string) bool {
 	return err == nil
 }
 
-// checkFolderHasProbeObject returns an error if a store's folder lacks the coordinator's probe object. The check comes before
-// the store is opened, because opening it would write into the wrong folder.
+// checkFolderHasProbeObject returns an error if a store's folder lacks the coordinator's probe object. The check comes
+// before the store is opened, because opening it would write into the wrong folder.
 func checkFolderHasProbeObject(address, probe string) error {
 	switch {
 	case location.IsURL(address):
@@ -145,7 +145,7 @@ func checkFolderHasProbeObject(address, probe string) error {
 	return err
 }
 
-// maxProbeBytes limits the size of a probe, in bytes.
+// maxProbeBytes limits the size of a probe object, in bytes.
 const maxProbeBytes = 1 << 10
 
 func checkStoreHasProbeObject(ctx context.Context, s store.Store, probe string) error {

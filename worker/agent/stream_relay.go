@@ -17,9 +17,9 @@ import (
 )
 
 // A stream has one driver, which reads its input, and executors on any worker, which run its stateless steps. Each
-// executor needs a connection to the driver: the driver calls acceptStreamExecutor, and the executor calls dialStreamDriver. If
-// both are on this worker, they are joined by an in-memory pipe. Otherwise both call the coordinator's relay, which
-// forwards the bytes between them.
+// executor needs a connection to the driver: the driver calls acceptStreamExecutor, and the executor calls
+// dialStreamDriver. If both are on this worker, they are joined by an in-memory pipe. Otherwise both call the
+// coordinator's relay, which forwards the bytes between them.
 
 const (
 	// driverPollInterval is the pause between two checks for whether a stream's driver has a lease on this worker.
@@ -28,8 +28,8 @@ const (
 	relayRetryDelay = 200 * time.Millisecond
 )
 
-// acceptStreamExecutor waits for the next executor to connect to a stream's driver on this worker. It fails only when ctx
-// ends. It accepts no executor while the driver has no lease, because the stream may have moved to another worker.
+// acceptStreamExecutor waits for the next executor to connect to a stream's driver on this worker. It fails only when
+// ctx ends. It accepts no executor while the driver has no lease, because the stream may have moved to another worker.
 func (a *Agent) acceptStreamExecutor(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
 	for ctx.Err() == nil {
 		driver := a.prepareLocalStreamDriver(job)
@@ -69,8 +69,8 @@ func (a *Agent) acceptExecutorDuringLease(ctx context.Context, driver *activeAtt
 	return conn
 }
 
-// dialStreamDriver connects an executor to its stream's driver. It retries until the attempt's context ends, or the link to
-// the coordinator is given up.
+// dialStreamDriver connects an executor to its stream's driver. It retries until the attempt's context ends, or the
+// data connection to the coordinator is given up.
 func (a *Agent) dialStreamDriver(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
 	for ctx.Err() == nil {
 		driver := a.prepareLocalStreamDriver(job)
@@ -94,8 +94,8 @@ func (a *Agent) dialStreamDriver(ctx context.Context, job uint64) (io.ReadWriteC
 	return nil, context.Cause(ctx)
 }
 
-// prepareLocalStreamDriver returns the attempt that runs a job's driver on this worker, or nil. It creates the attempt's
-// streamExecutorConns if necessary.
+// prepareLocalStreamDriver returns the attempt that runs a job's driver on this worker, or nil. It creates the
+// attempt's streamExecutorConns if necessary.
 func (a *Agent) prepareLocalStreamDriver(job uint64) *activeAttempt {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -132,9 +132,11 @@ func (a *Agent) connectViaRelay(ctx context.Context, lease *workpb.LeaseProof) (
 	return conn, err
 }
 
-// passConnToStreamDriver hands a connection to a driver, and reports whether the driver took it. If driverDone is closed or
-// ctx ends first, it closes the connection.
-func passConnToStreamDriver(ctx context.Context, conn io.ReadWriteCloser, driver chan<- io.ReadWriteCloser, driverDone <-chan struct{}) bool {
+// passConnToStreamDriver hands a connection to a driver, and reports whether the driver took it. If driverDone is
+// closed or ctx ends first, it closes the connection.
+func passConnToStreamDriver(
+	ctx context.Context, conn io.ReadWriteCloser, driver chan<- io.ReadWriteCloser, driverDone <-chan struct{},
+) bool {
 	select {
 	case driver <- conn:
 		return true

@@ -186,8 +186,8 @@ func isLeaseForFailedInvocation(lease *workpb.Lease, job *workpb.JobContext) boo
 	return lease.GetFailure().GetFailedInvocation() && job.GetStage().GetInvocations() != nil
 }
 
-// isForFailedFileInvocation is like isLeaseForFailedInvocation, but also requires that the invocation's input is a whole
-// file.
+// isForFailedFileInvocation is like isLeaseForFailedInvocation, but also requires that the invocation's input is a
+// whole file.
 func isForFailedFileInvocation(lease *workpb.Lease, job *workpb.JobContext) bool {
 	stage := job.GetStage()
 	return isLeaseForFailedInvocation(lease, job) && stage.GetInvocations().GetOfItems() && stage.GetCut().GetWholeFiles()

@@ -44,7 +44,8 @@ func (b *batchRun) runSteps(ctx context.Context, links []chain.Link, in processo
 	return err
 }
 
-// trackLastInputReadTime wraps the callback through which the steps count their input, so that each read updates the result.
+// trackLastInputReadTime wraps the callback through which the steps count their input, so that each read updates the
+// result.
 func (b *batchRun) trackLastInputReadTime() (lastReadAt *atomic.Pointer[time.Time]) {
 	lastReadAt = new(atomic.Pointer[time.Time])
 	lastReadAt.Store(new(time.Now()))

@@ -26,8 +26,8 @@ import (
 //
 // In both cases, the reader has usually read beyond the last record that belongs to the batch. The step that makes the
 // calls therefore counts the records in place of the reader, and unreadable records are held back until
-// recordEarlyStopAndInputCounts knows which of them come before the end. The steps identify a record by a processor.Mark,
-// which locateRecord translates into a position in the batch's range.
+// recordEarlyStopAndInputCounts knows which of them come before the end. The steps identify a record by a
+// processor.Mark, which locateRecord translates into a position in the batch's range.
 
 // perRecordCallBatch is the state of a batch that calls the user's code for each record.
 type perRecordCallBatch struct {
@@ -47,14 +47,14 @@ type locatedRecord struct {
 	source.Located
 }
 
-// runStepsAndTrackCalls runs the steps. It adds their timing to the outcome, and the position at which the batch has stopped, if
-// any.
+// runStepsAndTrackCalls runs the steps. It adds their timing to the outcome, and the position at which the batch has
+// stopped, if any.
 func (c *perRecordCallBatch) runStepsAndTrackCalls(
-	ctx context.Context, instantFailureStreak *atomic.Int64, links []chain.Link, in processor.Input, out processor.Output,
+	ctx context.Context, consecutiveInstantFailures *atomic.Int64, links []chain.Link, in processor.Input, out processor.Output,
 ) error {
 	startedAt := time.Now()
 	limits := jobspec.AllLimits(c.job.GetSpec())
-	rules := c.buildRetryAndStopRules(ctx, limits, instantFailureStreak)
+	rules := c.buildRetryAndStopRules(ctx, limits, consecutiveInstantFailures)
 	calls := processor.NewCalls(rules)
 	c.progress.callTracker.Store(calls)
 	c.stepAttempt.Calls = calls.Later()
@@ -103,9 +103,10 @@ func (c *perRecordCallBatch) runStepsAndTrackCalls(
 	return c.recordEarlyStopAndInputCounts(report, in)
 }
 
-// buildRetryAndStopRules returns the rules for retrying calls and for ending early, as the plan and the lease specify them.
+// buildRetryAndStopRules returns the rules for retrying calls and for ending early, as the plan and the lease specify
+// them.
 func (c *perRecordCallBatch) buildRetryAndStopRules(
-	ctx context.Context, limits jobspec.StepLimits, instantFailureStreak *atomic.Int64,
+	ctx context.Context, limits jobspec.StepLimits, consecutiveInstantFailures *atomic.Int64,
 ) processor.CallRules {
 	planned := c.job.GetStage().GetCalls()
 	rules := processor.CallRules{
@@ -114,7 +115,7 @@ func (c *perRecordCallBatch) buildRetryAndStopRules(
 		FirstRetry:        int(c.lease.GetFirstRetryNumber()),
 		MayPostpone:       c.lease.GetMayPostponeRetry(),
 		HasSuccessfulCall: c.lease.GetHasSuccessfulCall(),
-		Futile:            instantFailureStreak,
+		Futile:            consecutiveInstantFailures,
 		For:               c.lease.GetTimeLimitForNewCalls().AsDuration(),
 		MayStop:           planned.GetMayStop() && c.sourceReader.MayLocate(c.lease.GetSplits()),
 		Locate:            func(mark processor.Mark) bool { return c.trySetEarlyStopPosition(ctx, mark) },
@@ -130,8 +131,8 @@ func (c *perRecordCallBatch) buildRetryAndStopRules(
 	return rules
 }
 
-// trySetEarlyStopPosition finds the position of the record at mark, and stores it in c.stopPosition. It reports whether the
-// record has a position of its own. It ignores read errors, because the batch's own reader reports them.
+// trySetEarlyStopPosition finds the position of the record at mark, and stores it in c.earlyStopPosition. It reports
+// whether the record has a position of its own. It ignores read errors, because the batch's own reader reports them.
 func (c *perRecordCallBatch) trySetEarlyStopPosition(ctx context.Context, mark processor.Mark) bool {
 	var err error
 	c.earlyStopPosition, err = c.locateRecord(ctx, mark)
@@ -218,8 +219,8 @@ func (c *perRecordCallBatch) deferUnreadableRecord(bad *processor.BadRecord) err
 	return nil
 }
 
-// recordEarlyStopAndInputCounts adds the early stop, if any, to the outcome, and counts the batch's input bytes and unreadable
-// records. If the batch has stopped early or returned records, it counts only up to that point.
+// recordEarlyStopAndInputCounts adds the early stop, if any, to the outcome, and counts the batch's input bytes and
+// unreadable records. If the batch has stopped early or returned records, it counts only up to that point.
 func (c *perRecordCallBatch) recordEarlyStopAndInputCounts(report processor.CallReport, in processor.Input) error {
 	splits := c.lease.GetSplits()
 	var bytes int64
@@ -259,8 +260,8 @@ func (c *perRecordCallBatch) recordEarlyStopAndInputCounts(report processor.Call
 	return nil
 }
 
-// dropUnreadableRecordsFrom drops the unreadable records at or after a mark, except those whose offset is unknown. laterSplits
-// are the splits that follow the split with the mark.
+// dropUnreadableRecordsFrom drops the unreadable records at or after a mark, except those whose offset is unknown.
+// laterSplits are the splits that follow the split with the mark.
 func (c *perRecordCallBatch) dropUnreadableRecordsFrom(mark processor.Mark, laterSplits []*workpb.Split) {
 	laterFiles := map[string]bool{}
 	for _, s := range laterSplits {

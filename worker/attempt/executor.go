@@ -9,10 +9,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// runStreamExecutorLease runs one of a stream's executors. A stream has one driver, which reads the input and commits the
-// output, and any number of executors, which run the stateless steps for it. An executor receives its records from the
-// driver and sends back its results, counts and bad records, so it has no input or output of its own and adds nothing
-// to the outcome.
+// runStreamExecutorLease runs one of a stream's executors. A stream has one driver, which reads the input and commits
+// the output, and any number of executors, which run the stateless steps for it. An executor receives its records from
+// the driver and sends back its results, counts and bad records, so it has no input or output of its own and adds
+// nothing to the outcome.
 func (r *Runner) runStreamExecutorLease(
 	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, progress *ProgressTracker,
 ) error {

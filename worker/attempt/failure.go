@@ -161,9 +161,9 @@ func preventRerunIfNoRetries(failed *processor.Failure, lease *workpb.Lease, job
 	return failed
 }
 
-// succeedsDespiteReadFailure reports whether an attempt still counts as a success after the read of an object has failed.
-// There are two such cases. A batch of calls may have stopped before it needed that object. A stream keeps using the
-// previous version of its table.
+// succeedsDespiteReadFailure reports whether an attempt still counts as a success after the read of an object has
+// failed. There are two such cases. A batch of calls may have stopped before it needed that object. A stream keeps
+// using the previous version of its table.
 func succeedsDespiteReadFailure(outcome *workpb.Outcome, job *workpb.JobContext) bool {
 	stop := outcome.GetEarlyStop()
 	stoppedWithoutFailure := stop != nil && stop.GetFailure() == nil

@@ -37,8 +37,8 @@ func (r *Runner) moveLargeFileListToStore(ctx context.Context, lease *workpb.Lea
 	return err
 }
 
-// dropFilesNotInList removes from found the files that are not in the job's file list, because they were added later. If
-// no listed file has changed, the remaining files have the same hash as the list. The coordinator compares the
+// dropFilesNotInList removes from found the files that are not in the job's file list, because they were added later.
+// If no listed file has changed, the remaining files have the same hash as the list. The coordinator compares the
 // hashes.
 func (r *Runner) dropFilesNotInList(ctx context.Context, list *workpb.FileList, found []*workpb.Fragment) ([]*workpb.Fragment, error) {
 	var kept []*workpb.Fragment
@@ -60,8 +60,8 @@ func (r *Runner) dropFilesNotInList(ctx context.Context, list *workpb.FileList, 
 	return kept, nil
 }
 
-// loadOversizedFieldsFromStore returns a lease and its job's context with all their fields, including those that were too large
-// to send. If it fails, it returns what it has loaded so far.
+// loadOversizedFieldsFromStore returns a lease and its job's context with all their fields, including those that were
+// too large to send. If it fails, it returns what it has loaded so far.
 func (r *Runner) loadOversizedFieldsFromStore(
 	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext,
 ) (*workpb.Lease, *workpb.JobContext, error) {

@@ -16,13 +16,13 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// newInputRecordCache caches an incremental job's new input values between batches. These are the records that the
+// newInputRecordCache caches an incremental job's new input records between batches. These are the records that the
 // job's bookmark doesn't have yet.
 type newInputRecordCache struct {
 	mu            sync.Mutex
-	contextDigest string // the digest of the context for which the values were read
+	contextDigest string // the digest of the context for which the records were read
 	newValues     *bookmarkpb.NewValues
-	// isInputVerified means that the input still had these values; see planner.CheckInput.
+	// isInputVerified means that the input still had these records; see planner.CheckInput.
 	isInputVerified bool
 }
 

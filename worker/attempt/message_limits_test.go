@@ -60,7 +60,7 @@ func TestPlanLease_RejectsUnsendablePlan(t *testing.T) {
 		"too large": large,
 	} {
 		if err := checkPlanIsSendable(plan); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("checkPlan = %v; want %s in it", err, want)
+			t.Errorf("checkPlanIsSendable = %v; want %s in it", err, want)
 		}
 	}
 }

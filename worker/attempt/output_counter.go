@@ -76,7 +76,8 @@ func (s outputCountingStep) Run(ctx context.Context, a *processor.Attempt, in pr
 	return s.Step.Run(ctx, a, in, s.counter)
 }
 
-// recordCountingEncoderStep wraps an encoder that is its stage's only step, so that no earlier step can do the counting.
+// recordCountingEncoderStep wraps an encoder that is its stage's only step, so that no earlier step can do the
+// counting.
 type recordCountingEncoderStep outputCountingStep
 
 // Run runs the encoder, and counts the rows of its input. Counting the output's lines would be wrong for a format

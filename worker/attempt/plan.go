@@ -55,8 +55,8 @@ func checkPlanIsSendable(plan *workpb.Plan) error {
 	return nil
 }
 
-// NewPlannerTrialAttempt returns a single-slot attempt with which the planner can try out a step. The first bad record fails
-// the attempt.
+// NewPlannerTrialAttempt returns a single-slot attempt with which the planner can try out a step. The first bad record
+// fails the attempt.
 func (r *Runner) NewPlannerTrialAttempt(job *workpb.JobContext) *processor.Attempt {
 	return &processor.Attempt{
 		JobID:       job.GetJobId(),

@@ -111,8 +111,8 @@ func (r *Runner) runProcessLease(
 	return b.finish(ctx, out, name, hasHeader)
 }
 
-// connectStepsToOutput completes b.stepAttempt, which must be initialized, with the fields that depend on the output. It
-// returns the writer to finish or abandon in place of out.
+// connectStepsToOutput completes b.stepAttempt, which must be initialized, with the fields that depend on the output.
+// It returns the writer to finish or abandon in place of out.
 func (b *batchRun) connectStepsToOutput(ctx context.Context, out outputWriter) outputWriter {
 	stage := b.job.GetStage()
 	if w, ok := out.(*exchange.Writer); ok && stage.GetOutput() == workpb.OutputKind_OUTPUT_KIND_KEYED {
@@ -208,7 +208,11 @@ func (b *batchRun) setOutputCounters(out outputWriter, hasHeader bool) {
 		outcome.Output.Records = records
 	}
 
-	outcome.Counters = &pb.Counters{RecordsOut: records, BytesOut: outcome.GetOutput().GetBytes(), RecordsRepeated: b.recordsCalledAgainCount}
+	outcome.Counters = &pb.Counters{
+		RecordsOut:      records,
+		BytesOut:        outcome.GetOutput().GetBytes(),
+		RecordsRepeated: b.recordsCalledAgainCount,
+	}
 	if staged, ok := out.(folderOutput); ok {
 		outcome.Counters.FilesOut = int64(staged.Files())
 		if n := staged.Misnamed(); n != nil {

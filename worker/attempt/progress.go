@@ -23,8 +23,8 @@ import (
 // processor.Attempt, while another goroutine calls Snapshot to report to the coordinator. When the attempt ends, the
 // same counts go into its outcome. The zero value is ready to use.
 type ProgressTracker struct {
-	// RequestImmediateReport is called when a stream wants more slots than before, or when a batch gives up the rest of its
-	// range. It may be nil.
+	// RequestImmediateReport is called when a stream wants more slots than before, or when a batch gives up the rest of
+	// its range. It may be nil.
 	RequestImmediateReport func()
 	// Shutdown tells the steps whether the worker is shutting down.
 	Shutdown processor.Shutdown

@@ -7,7 +7,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// linkToProto translates the kinds of network link for which an attempt can wait. The coordinator uses these waits to
+// linkToProto translates the kinds of network path for which an attempt can wait. The coordinator uses these waits to
 // explain why a job is slow.
 var linkToProto = map[linkwait.Link]workpb.Link{
 	linkwait.Coordinator: workpb.Link_LINK_COORDINATOR,
@@ -17,7 +17,7 @@ var linkToProto = map[linkwait.Link]workpb.Link{
 	linkwait.Worker:      workpb.Link_LINK_WORKER,
 }
 
-// networkWaitProto returns how long the attempt has waited for network links so far, or nil if it hasn't waited.
+// networkWaitProto returns how long the attempt has waited for the network so far, or nil if it hasn't waited.
 func (p *ProgressTracker) networkWaitProto() *workpb.NetworkWait {
 	waited, link := p.networkWaitMeter.Waited()
 	if waited == 0 {

@@ -41,8 +41,8 @@ func (r *Runner) outputStore(ctx context.Context) store.Store {
 	return r.Store
 }
 
-// addShuffleStatusToOutcome records in an outcome which workers hold the attempt's output, and for which shuffle server the
-// attempt has waited longest. It returns the attempt's error err, unless the workers that hold the inputs were
+// addShuffleStatusToOutcome records in an outcome which workers hold the attempt's output, and for which shuffle server
+// the attempt has waited longest. It returns the attempt's error err, unless the workers that hold the inputs were
 // unreachable. In that case, it records those workers and returns a failure that gives the batch back to the
 // coordinator. damage may be nil.
 func addShuffleStatusToOutcome(ctx context.Context, outcome *workpb.Outcome, damage *store.Damage, err error) error {

@@ -52,8 +52,8 @@ type cachedStage struct {
 	closed                     chan struct{} // set when the stage begins to close, and closed when it has
 }
 
-// canEvictFromCache reports whether the stage's steps may be closed early, because no attempt uses them and they keep no
-// processes.
+// canEvictFromCache reports whether the stage's steps may be closed early, because no attempt uses them and they keep
+// no processes.
 func (s *cachedStage) canEvictFromCache() bool {
 	return s.activeAttemptCount == 0 && !s.keepsProcessesWarm
 }

@@ -34,7 +34,7 @@ func TestStageCache_CloseWaitsForStageAlreadyClosing(t *testing.T) {
 		}
 		synctest.Wait()
 		if returned[1].Load() || !returned[2].Load() {
-			t.Errorf("CloseSteps has returned for the exiting job: %t, and for another job: %t", returned[1].Load(), returned[2].Load())
+			t.Errorf("CloseJobSteps has returned for the exiting job: %t, and for another job: %t", returned[1].Load(), returned[2].Load())
 		}
 	})
 }

@@ -113,8 +113,8 @@ func (s timeLimitedStep) Run(ctx context.Context, a *processor.Attempt, in proce
 	return timeoutFailure.TimedOut(s.timeout)
 }
 
-// withPerStepTimeoutAndRetries returns a copy of links in which each program and function has its own timeout and retries.
-// Without this, all steps would use the attempt's settings, which come from the first step that makes calls.
+// withPerStepTimeoutAndRetries returns a copy of links in which each program and function has its own timeout and
+// retries. Without this, all steps would use the attempt's settings, which come from the first step that makes calls.
 func (c *perRecordCallBatch) withPerStepTimeoutAndRetries(links []chain.Link, allLimits jobspec.StepLimits) []chain.Link {
 	stage := c.job.GetStage()
 	attemptLimits := allLimits.OfCalls(stage)

@@ -29,33 +29,33 @@ func newTypeMismatchCollector(lease *workpb.Lease, job *workpb.JobContext) typeM
 	return typeMismatchCollector{mayRestartJob: lease.GetMayRestart(), widerColumnTypes: types}
 }
 
-// tryWidenColumnTypesFor records the wider column types that would fit a bad record, if there are any and the job may restart. It
-// reports whether the job will restart, because of this record or an earlier one. The record then doesn't count as bad,
-// because the restarted job checks it again.
-func (w *typeMismatchCollector) tryWidenColumnTypesFor(bad *processor.BadRecord) bool {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if !w.mayRestartJob {
+// tryWidenColumnTypesFor records the wider column types that would fit a bad record, if there are any and the job may
+// restart. It reports whether the job will restart, because of this record or an earlier one. The record then doesn't
+// count as bad, because the restarted job checks it again.
+func (c *typeMismatchCollector) tryWidenColumnTypesFor(bad *processor.BadRecord) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.mayRestartJob {
 		return false
 	}
 
-	fitsWiderTypes := w.widerColumnTypes.Add(bad)
-	if fitsWiderTypes && w.firstMismatch == nil {
-		w.firstMismatch = bad
+	fitsWiderTypes := c.widerColumnTypes.Add(bad)
+	if fitsWiderTypes && c.firstMismatch == nil {
+		c.firstMismatch = bad
 	}
-	return w.firstMismatch != nil
+	return c.firstMismatch != nil
 }
 
 // jobRestartError returns the failure that makes the job start again, or nil if all values fit.
-func (w *typeMismatchCollector) jobRestartError() error {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.firstMismatch == nil {
+func (c *typeMismatchCollector) jobRestartError() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.firstMismatch == nil {
 		return nil
 	}
 
-	place := format.Where(w.firstMismatch.File, w.firstMismatch.Offset)
-	failure := processor.Fatal("a bad record%s: %s", place, w.firstMismatch.Reason)
-	failure.Detail.Widenings = w.widerColumnTypes.List
+	place := format.Where(c.firstMismatch.File, c.firstMismatch.Offset)
+	failure := processor.Fatal("a bad record%s: %s", place, c.firstMismatch.Reason)
+	failure.Detail.Widenings = c.widerColumnTypes.List
 	return failure
 }

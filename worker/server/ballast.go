@@ -12,8 +12,8 @@ const (
 	ballastChunkCount = 64
 )
 
-// allocateHeapBallast allocates unused memory, to make garbage collections less frequent. The memory is never touched, so
-// it takes no physical pages. With many small batches, the live heap is tiny compared with the garbage, and the
+// allocateHeapBallast allocates unused memory, to make garbage collections less frequent. The memory is never touched,
+// so it takes no physical pages. With many small batches, the live heap is tiny compared with the garbage, and the
 // collector would otherwise run many times a second. It returns nil if the operator has set GOGC.
 func (c *Config) allocateHeapBallast() (chunks [][]byte) {
 	if os.Getenv("GOGC") != "" {

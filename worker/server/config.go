@@ -25,7 +25,7 @@ import (
 )
 
 // Config configures a worker process. A supervisor passes it to its child as JSON, so a field that is renamed needs a
-// tag with its old name. Reserve fills in the defaults and validates the result.
+// tag with its old name. ReserveResources fills in the defaults and validates the result.
 type Config struct {
 	// Name is the worker's name: 1 to 63 bytes, unique in the cluster. Default: the host name and a
 	// random suffix.
@@ -57,16 +57,16 @@ type Config struct {
 	// certificate automatically. After the exchange, it no longer matters if the token expires. The certificate
 	// and the gossip keys are stored in the user's state folder. A pool's worker keeps them only in memory.
 	Token string
-	// CertFolder holds the certificate that the worker gets for a token. Reserve sets it.
+	// CertFolder holds the certificate that the worker gets for a token. ReserveResources sets it.
 	CertFolder string
-	// Keys holds the certificate and keys in memory. A pool's worker uses it instead of CertFolder. Reserve sets
-	// it.
+	// Keys holds the certificate and keys in memory. A pool's worker uses it instead of CertFolder. ReserveResources
+	// sets it.
 	Keys identity.CredentialFiles
 	// OnKeysRenewed is called with the new Keys after a renewal, so that the worker's next process can use them. It
 	// may be nil.
 	OnKeysRenewed func(identity.CredentialFiles) `json:"-"`
 	// TokenAddresses are the coordinators' addresses that Token contains. The worker dials them even without
-	// gossip. Reserve sets them.
+	// gossip. ReserveResources sets them.
 	TokenAddresses identity.CoordinatorAddresses
 
 	// Home is the cluster of the worker's previous process, if a supervisor has restarted the worker.
@@ -76,7 +76,7 @@ type Config struct {
 
 	// Insecure allows access from other users and machines without TLS or a gossip key.
 	Insecure bool
-	// Watch has the telemetry addresses. Reserve checks them, and the caller serves them.
+	// Watch has the telemetry addresses. ReserveResources checks them, and the caller serves them.
 	Watch telemetry.ListenAddresses
 
 	// Slots is how many batches run at once. Default: the number of cores.
@@ -150,7 +150,7 @@ type Config struct {
 	// TunnelHost is the IP address of this machine that the tunnel is connected to. It is empty if unknown.
 	TunnelHost string
 
-	// GossipPorts are the open gossip ports. Reserve sets them.
+	// GossipPorts are the open gossip ports. ReserveResources sets them.
 	GossipPorts *gossip.Sockets `json:"-"`
 	// Supervisor restarts this process after a crash; nil if there is none.
 	Supervisor *supervisor.Child `json:"-"`

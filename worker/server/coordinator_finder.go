@@ -233,7 +233,11 @@ func (c *coordinatorFinder) membersByPreference() []gossip.Member {
 		case bIsDead && !aIsDead:
 			return -1
 		}
-		return cmp.Or(bytes.Compare(b.LeaderLogName[:], a.LeaderLogName[:]), cmp.Compare(b.LeaderTerm, a.LeaderTerm), strings.Compare(a.Name, b.Name))
+		return cmp.Or(
+			bytes.Compare(b.LeaderLogName[:], a.LeaderLogName[:]),
+			cmp.Compare(b.LeaderTerm, a.LeaderTerm),
+			strings.Compare(a.Name, b.Name),
+		)
 	})
 }
 

@@ -9,13 +9,13 @@ import (
 )
 
 // The member lists of two clusters mix when one reuses a gossip address of the other, so a coordinator that gossip
-// reports may belong to another cluster. A worker therefore remembers the name of its cluster's log, and requires
-// that log when it attaches. The leader of another log refuses the session, and the worker keeps its leases.
+// reports may belong to another cluster. A worker therefore remembers the name of its cluster's log, and expects that
+// log when it attaches. The leader of another log refuses the session, and the worker keeps its leases.
 //
 // However, a coordinator that restarts with an empty store also has another log, and must get its workers back. So the
-// worker waives the requirement at its home addresses: those that it was given, those at which it has attached, and
-// that of the leader to which one of these redirects it. Because these addresses can be reused too, the requirement
-// stays in force while gossip reports a live leader of the worker's log elsewhere.
+// worker waives this check at its home addresses: those that it was given, those at which it has attached, and
+// that of the leader to which one of these redirects it. Because these addresses can be reused too, the check stays in
+// force while gossip reports a live leader of the worker's log elsewhere.
 //
 // The exported methods in this file implement agent.AttachPolicy. The others require the caller to hold c.mu.
 
@@ -43,7 +43,7 @@ func (c *coordinatorFinder) ExpectedLogName(remote string) []byte {
 }
 
 // RecordRedirect makes the leader's address a home address, if the redirect came from a coordinator that may move the
-// worker to another log.
+// worker to another cluster.
 func (c *coordinatorFinder) RecordRedirect(remote, leader string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -71,7 +71,7 @@ func (c *coordinatorFinder) RecordAttach(remote string, log []byte) {
 	}
 }
 
-// maySwitchClusterVia reports whether the coordinator at a remote address may move the worker to another log.
+// maySwitchClusterVia reports whether the coordinator at a remote address may move the worker to another cluster.
 func (c *coordinatorFinder) maySwitchClusterVia(remote string) bool {
 	isRemote := func(address string) bool { return address == remote || address == c.dialedHostByRemoteAddr[remote] }
 	for _, m := range c.gossipMembers {
@@ -104,8 +104,8 @@ func (c *coordinatorFinder) isJoinOrRedirectTarget(m gossip.Member) bool {
 	return slices.Contains(c.joinAddresses(), address) || slices.Contains(m.GRPCAddresses, c.leaderAddressFromRedirect)
 }
 
-// homeClusterLogName returns the log of the worker's cluster. Before the first attach, this is the log of the leader that the
-// worker has joined, or zero if there is none.
+// homeClusterLogName returns the log of the worker's cluster. Before the first attach, this is the log of the leader
+// that the worker has joined, or zero if there is none.
 func (c *coordinatorFinder) homeClusterLogName() gossip.LogName {
 	if c.homeCluster.Log == (gossip.LogName{}) {
 		for _, m := range c.membersByPreference() {

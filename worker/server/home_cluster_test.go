@@ -46,10 +46,10 @@ func (v finderFixture) expectDialOrder(hosts string) {
 	}
 }
 
-func (v finderFixture) expectRequiredLog(address string, log []byte) {
+func (v finderFixture) checkExpectedLog(address string, log []byte) {
 	v.t.Helper()
 	if got := v.ExpectedLogName(address); !bytes.Equal(got, log) {
-		v.t.Errorf("at %s, the worker requires the log %x, want %x", address, got, log)
+		v.t.Errorf("at %s, the worker expects the log %x, want %x", address, got, log)
 	}
 }
 
@@ -65,26 +65,26 @@ func TestHomeCluster_IgnoresOtherClusterSeenInGossip(t *testing.T) {
 	v.observeCoordinator("10.0.0.1", ourLog, 1, gossip.Unknown)
 	v.expectDialOrder("10.0.0.1")
 	v.RecordRedirect("10.0.0.8:7400", "10.0.0.9:7400") // by the other cluster's standby
-	v.expectRequiredLog("10.0.0.9:7400", ourLog[:])
+	v.checkExpectedLog("10.0.0.9:7400", ourLog[:])
 
 	// A standby takes over, or the coordinator has moved with its store.
 	if !v.observeCoordinator("10.0.0.2", ourLog, 2, gossip.Alive) {
 		t.Error("the worker doesn't follow the next term of its log")
 	}
 	v.expectDialOrder("10.0.0.2 10.0.0.1")
-	v.expectRequiredLog("10.0.0.1:7400", ourLog[:]) // the other cluster may reuse the old address
+	v.checkExpectedLog("10.0.0.1:7400", ourLog[:]) // the other cluster may reuse the old address
 }
 
 func TestHomeCluster_AcceptsNewStoreAtKnownAddress(t *testing.T) {
 	v := newFinderFixture(t, "10.0.0.5:7403") // another worker
 	v.observeCoordinator("10.0.0.1", ourLog, 5, gossip.Alive)
 	v.expectDialOrder("10.0.0.1")
-	v.expectRequiredLog("10.0.0.1:7400", nil)
+	v.checkExpectedLog("10.0.0.1:7400", nil)
 	v.RecordAttach("10.0.0.1:7400", ourLog[:])
 	v.observeCoordinator("10.0.0.1", otherLog, 1, gossip.Alive)
 	v.expectDialOrder("10.0.0.1")
-	v.expectRequiredLog("10.0.0.1:7400", nil)
-	v.expectRequiredLog("10.0.0.1:7500", ourLog[:])
+	v.checkExpectedLog("10.0.0.1:7400", nil)
+	v.checkExpectedLog("10.0.0.1:7500", ourLog[:])
 
 	// A restored store has the same log, and repeats earlier terms.
 	v.observeCoordinator("10.0.0.1", ourLog, 2, gossip.Alive)
@@ -127,7 +127,7 @@ func TestHomeCluster_IsDialedByNameWithoutProxy(t *testing.T) {
 	}
 	v.RecordAttach(b.addr, ourLog[:])
 	v.expectDialOrder(name)
-	v.expectRequiredLog(b.addr, nil)
+	v.checkExpectedLog(b.addr, nil)
 }
 
 func TestHomeCluster_SurvivesWorkerRestart(t *testing.T) {
@@ -149,7 +149,7 @@ func TestHomeCluster_SurvivesWorkerRestart(t *testing.T) {
 	stranger := startFakeCoordinator(t, "127.0.0.1:0", b.gossip.AdvertisedAddress())
 	startWorker(t, b.gossip.AdvertisedAddress(), func(c *Config) { c.Home = next.Home })
 	if got := awaitRequest(t, stranger, matchAttach).GetExpectedLogName(); !bytes.Equal(got, ourLog[:]) {
-		t.Errorf("the restarted worker requires the log %x, want %x", got, ourLog)
+		t.Errorf("the restarted worker expects the log %x, want %x", got, ourLog)
 	}
 }
 
@@ -159,7 +159,7 @@ func TestHomeCluster_AcceptsNewStoreAfterStandbyRedirect(t *testing.T) {
 	standby.refusalErr = &api.Error{Code: api.NotLeader, Leader: leader.addr, Message: "this coordinator stands by"}
 	startWorker(t, standby.gossip.AdvertisedAddress(), func(c *Config) { c.Home.Log = ourLog })
 	if got := awaitRequest(t, leader, matchAttach).GetExpectedLogName(); got != nil {
-		t.Errorf("the worker requires the log %x, want none", got)
+		t.Errorf("the worker expects the log %x, want none", got)
 	}
 }
 

@@ -19,8 +19,8 @@ type ReservedResources struct {
 	certFolderLock *os.File // keeps other workers out of the certificate folder; nil if there is none
 }
 
-// ReserveResources completes a configuration, and acquires the certificate folder and the gossip ports that it names. An
-// error with the code api.Invalid lists all errors in the configuration.
+// ReserveResources completes a configuration, and acquires the certificate folder and the gossip ports that it names.
+// An error with the code api.Invalid lists all errors in the configuration.
 func ReserveResources(ctx context.Context, config Config) (*ReservedResources, error) {
 	config, lock, err := config.withHostName().enrollWithToken()
 	r := &ReservedResources{Config: config.withDefaults(), certFolderLock: lock}
@@ -45,8 +45,8 @@ func ReserveResources(ctx context.Context, config Config) (*ReservedResources, e
 	return r, nil
 }
 
-// releaseAndListConfigErrors releases the reservation, and returns the error for its invalid configuration. It adds the errors that
-// New would find, so that the user can correct all of them at once.
+// releaseAndListConfigErrors releases the resources, and returns the error for an invalid configuration. It adds the
+// errors that New would find, so that the user can correct all of them at once.
 func (r *ReservedResources) releaseAndListConfigErrors(err error) error {
 	defer r.Release()
 	trial := &Server{config: r.Config}

@@ -30,8 +30,8 @@ import (
 
 // A worker starts in three steps:
 //
-//  1. Reserve validates the configuration, and acquires what must survive a restart of the process: the worker's name,
-//     its certificate folder and its gossip ports.
+//  1. ReserveResources validates the configuration, and acquires what must survive a restart of the process: the
+//     worker's name, its certificate folder and its gossip ports.
 //  2. New opens the data roots and the credentials, starts gossip, and creates the agent, which maintains the session
 //     with the leader and runs the leases.
 //  3. Server.Run runs the agent until the worker has drained or is stopped.
@@ -50,7 +50,7 @@ type Server struct {
 	gossip            *gossip.Gossip // nil with a tunnel
 }
 
-// New makes a worker from the configuration of a Reservation. An error with the code api.Invalid
+// New makes a worker from ReservedResources.Config. An error with the code api.Invalid
 // lists the errors in the configuration.
 func New(ctx context.Context, config Config) (*Server, error) {
 	s := &Server{config: config, incarnation: uint64(time.Now().UnixNano())}

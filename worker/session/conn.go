@@ -2,16 +2,16 @@ package session
 
 import "time"
 
-// A link is the connection that carries one session. It is established in three steps:
+// Each session has its own connection, which is established in three steps:
 //
 //  1. openConnection orders the shell to connect, under a new session number.
 //  2. handleConnectionOpened sends the attach, which lists the leases that the worker holds.
 //  3. handleAttached applies the coordinator's response, which says which of those leases may continue.
 //
-// If the link breaks, times out or falls silent, dropConnection schedules the next try. Events from earlier links may still
-// arrive, and are recognized by their session number.
+// If the connection breaks, times out or falls silent, dropConnection schedules the next try. Events from earlier
+// connections may still arrive, and are recognized by their session number.
 
-// connPhase is the state of a link. Later phases have higher numbers.
+// connPhase is the state of a connection. Later phases have higher numbers.
 type connPhase uint8
 
 const (
@@ -26,14 +26,14 @@ type connState struct {
 	phase               connPhase
 	sessionNumber       Number
 	phaseDeadline       Time // the end of the backoff, or the deadline for attaching
-	consecutiveFailures int  // the links dropped since a heartbeat was last acknowledged
-	followedRedirect    bool // the last link followed a redirect, without backoff
+	consecutiveFailures int  // the connections dropped since a heartbeat was last acknowledged
+	followedRedirect    bool // the last connection followed a redirect, without backoff
 	attachRefusedSince  Time // the time of the first refusal since the worker was last attached; 0 if none
 	isRefusalFinal      bool // the worker must stop retrying, and exit
 
 	leaderTerm            uint64        // the term of the last attached session
 	leaseDuration         time.Duration // 0 until first attached
-	lastByteReceivedAt    Time          // when bytes last arrived on this link
+	lastByteReceivedAt    Time          // when bytes last arrived on this connection
 	anyConnLastByteAt     Time          // when bytes last arrived on any connection to the coordinator
 	heartbeatInterval     time.Duration
 	nextHeartbeatAt       Time
@@ -42,59 +42,60 @@ type connState struct {
 	inflightHeartbeats    []inflightHeartbeat // oldest first; the attach counts as the first
 }
 
-func (l *connState) hasEverAttached() bool { return l.leaseDuration != 0 }
+func (c *connState) hasEverAttached() bool { return c.leaseDuration != 0 }
 
-// coordinatorSilenceDeadline returns the time at which the worker drops the link if the coordinator stays silent. Data that
-// arrives on another connection postpones this time, because that data may be delaying the link's own messages. But the
-// link may be silent for at most three quarters of the lease duration, so that a new link can still renew the leases.
-func (l *connState) coordinatorSilenceDeadline() Time {
-	limit := l.leaseDuration * 3 / 4
-	return min(l.anyConnLastByteAt.Add(maxMissedHeartbeats*l.heartbeatInterval), l.lastByteReceivedAt.Add(limit))
+// coordinatorSilenceDeadline returns the time at which the worker drops the connection if the coordinator stays silent.
+// Data that arrives on another connection postpones this time, because that data may be delaying the session's own
+// messages. But the session's connection may be silent for at most three quarters of the lease duration, so that a new
+// one can still renew the leases.
+func (c *connState) coordinatorSilenceDeadline() Time {
+	limit := c.leaseDuration * 3 / 4
+	return min(c.anyConnLastByteAt.Add(maxMissedHeartbeats*c.heartbeatInterval), c.lastByteReceivedAt.Add(limit))
 }
 
-// recordBytesReceived postpones the link's timeouts, because the response to an attach or a heartbeat may be queued
-// behind the bytes that have arrived.
-func (l *connState) recordBytesReceived(e BytesReceived) {
-	if e.Session != l.sessionNumber || l.phase < connAttaching {
+// recordBytesReceived postpones the connection's timeouts, because the response to an attach or a heartbeat may be
+// queued behind the bytes that have arrived.
+func (c *connState) recordBytesReceived(e BytesReceived) {
+	if e.Session != c.sessionNumber || c.phase < connAttaching {
 		return
 	}
 
-	l.lastByteReceivedAt = max(l.lastByteReceivedAt, e.SessionLastByteAt)
-	l.anyConnLastByteAt = max(l.anyConnLastByteAt, e.SessionLastByteAt, e.AnyConnLastByteAt)
-	if l.phase == connAttaching {
-		l.phaseDeadline = max(l.phaseDeadline, e.SessionLastByteAt.Add(attachTimeout))
+	c.lastByteReceivedAt = max(c.lastByteReceivedAt, e.SessionLastByteAt)
+	c.anyConnLastByteAt = max(c.anyConnLastByteAt, e.SessionLastByteAt, e.AnyConnLastByteAt)
+	if c.phase == connAttaching {
+		c.phaseDeadline = max(c.phaseDeadline, e.SessionLastByteAt.Add(attachTimeout))
 	}
 }
 
-// enforceConnectionDeadlines drops a link that has timed out, and opens a new one when the backoff is over.
+// enforceConnectionDeadlines drops a connection that has timed out, and opens a new one when the backoff is over.
 func (m *Machine) enforceConnectionDeadlines() {
-	l := &m.conn
+	c := &m.conn
 	switch {
-	case l.phase == connAttached && m.now >= l.coordinatorSilenceDeadline():
+	case c.phase == connAttached && m.now >= c.coordinatorSilenceDeadline():
 		m.dropConnection()
-	case (l.phase == connConnecting || l.phase == connAttaching) && m.now >= l.phaseDeadline:
+	case (c.phase == connConnecting || c.phase == connAttaching) && m.now >= c.phaseDeadline:
 		m.dropConnection()
 	}
 
-	if l.phase == connDisconnected && m.now >= l.phaseDeadline {
+	if c.phase == connDisconnected && m.now >= c.phaseDeadline {
 		m.openConnection()
 	}
 }
 
-// dropConnection drops the link and schedules a reconnect. The exponential backoff has full jitter, so that
+// dropConnection drops the connection and schedules a reconnect. The exponential backoff has full jitter, so that
 // workers that lose their coordinator together don't reconnect together.
 func (m *Machine) dropConnection() {
-	l := &m.conn
-	l.phase = connDisconnected
-	l.inflightHeartbeats = l.inflightHeartbeats[:0]
+	c := &m.conn
+	c.phase = connDisconnected
+	c.inflightHeartbeats = c.inflightHeartbeats[:0]
 	m.flowControl.unspentLeaseCredit = 0
 	m.pendingRequest = WorkerRequest{}
 
 	const maxDoublings = 16 // keeps the shift from overflowing
-	maxBackoff := min(maxReconnectBackoff, minReconnectBackoff<<min(l.consecutiveFailures, maxDoublings))
+	maxBackoff := min(maxReconnectBackoff, minReconnectBackoff<<min(c.consecutiveFailures, maxDoublings))
 	backoff := time.Duration(splitMix64(m.randomSeed) % uint64(maxBackoff+1))
-	l.consecutiveFailures++
-	l.phaseDeadline = m.now.Add(backoff)
+	c.consecutiveFailures++
+	c.phaseDeadline = m.now.Add(backoff)
 }
 
 // splitMix64 spreads a seed over all bits (the finalizer of SplitMix64).
@@ -105,28 +106,28 @@ func splitMix64(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// handleConnectionBroken drops the link, and decides when to try again.
+// handleConnectionBroken drops the connection, and decides when to try again.
 //
 // After a redirect, the worker reconnects at once, but not twice in a row, because two coordinators may redirect to
 // each other. It exits after a permanent refusal. It also exits if temporary refusals last for both a lease duration
 // and RefusalRetryTimeout, because by then a dead worker with the same name would have lost its leases.
 func (m *Machine) handleConnectionBroken(e ConnectionBroken) {
-	l := &m.conn
-	if e.Session != l.sessionNumber || l.phase == connDisconnected {
+	c := &m.conn
+	if e.Session != c.sessionNumber || c.phase == connDisconnected {
 		return
 	}
 
 	m.dropConnection()
-	l.followedRedirect = e.Reason == BreakRedirected && !l.followedRedirect
+	c.followedRedirect = e.Reason == BreakRedirected && !c.followedRedirect
 	switch {
-	case l.followedRedirect:
+	case c.followedRedirect:
 		m.openConnection()
-	case e.Reason == BreakRefusedTemporarily && l.attachRefusedSince == 0:
-		l.attachRefusedSince = m.now
+	case e.Reason == BreakRefusedTemporarily && c.attachRefusedSince == 0:
+		c.attachRefusedSince = m.now
 	case e.Reason == BreakRefusedTemporarily:
-		l.isRefusalFinal = m.now.Sub(l.attachRefusedSince) >= max(l.leaseDuration, RefusalRetryTimeout)
+		c.isRefusalFinal = m.now.Sub(c.attachRefusedSince) >= max(c.leaseDuration, RefusalRetryTimeout)
 	case e.Reason == BreakRefusedPermanently:
-		l.isRefusalFinal = true
+		c.isRefusalFinal = true
 	}
 }
 
@@ -141,21 +142,21 @@ func (m *Machine) handleLeaderElected(term uint64) {
 }
 
 func (m *Machine) openConnection() {
-	l := &m.conn
-	l.phase = connConnecting
-	l.sessionNumber++
-	l.phaseDeadline = m.now.Add(attachTimeout)
-	m.emitOrder(OpenConnection{Session: l.sessionNumber})
+	c := &m.conn
+	c.phase = connConnecting
+	c.sessionNumber++
+	c.phaseDeadline = m.now.Add(attachTimeout)
+	m.emitOrder(OpenConnection{Session: c.sessionNumber})
 }
 
 // handleConnectionOpened sends the attach message, which lists the leases that the worker holds.
 func (m *Machine) handleConnectionOpened(number Number) {
-	l := &m.conn
-	if number != l.sessionNumber || l.phase != connConnecting {
+	c := &m.conn
+	if number != c.sessionNumber || c.phase != connConnecting {
 		return
 	}
 
-	l.phase = connAttaching
+	c.phase = connAttaching
 	m.trackHeartbeat(attachSequence)
 
 	attach := &AttachRequest{Session: number, RemainingRunTime: m.remainingRunTime()}
@@ -168,20 +169,20 @@ func (m *Machine) handleConnectionOpened(number Number) {
 
 // handleResponse applies a message from the coordinator, provided that it belongs to the current session.
 func (m *Machine) handleResponse(e ResponseReceived) {
-	l := &m.conn
+	c := &m.conn
 	response := &e.Response
-	if e.Session != l.sessionNumber || l.phase < connAttaching {
+	if e.Session != c.sessionNumber || c.phase < connAttaching {
 		return
 	}
-	if response.Attached != nil && l.phase == connAttaching {
+	if response.Attached != nil && c.phase == connAttaching {
 		m.handleAttached(response.Attached)
 	}
-	if l.phase != connAttached {
+	if c.phase != connAttached {
 		return
 	}
 
-	l.lastByteReceivedAt = m.now
-	l.anyConnLastByteAt = m.now
+	c.lastByteReceivedAt = m.now
+	c.anyConnLastByteAt = m.now
 	for _, lease := range response.Grants {
 		m.handleGrant(lease)
 	}
@@ -201,18 +202,18 @@ func (m *Machine) handleResponse(e ResponseReceived) {
 // and the others end. The worker sends all its outcomes, even for leases that are not kept, because the
 // coordinator may still accept them.
 func (m *Machine) handleAttached(attached *AttachResponse) {
-	l := &m.conn
-	if !l.hasEverAttached() {
+	c := &m.conn
+	if !c.hasEverAttached() {
 		m.idleSince = m.now
 	}
 
-	l.phase = connAttached
-	l.leaderTerm = attached.LeaderTerm
-	l.attachRefusedSince = 0
-	l.followedRedirect = false
-	l.leaseDuration = attached.LeaseDuration
-	l.heartbeatInterval = max(min(attached.HeartbeatInterval, attached.LeaseDuration/3), time.Millisecond)
-	l.nextHeartbeatAt = m.now.Add(l.heartbeatInterval)
+	c.phase = connAttached
+	c.leaderTerm = attached.LeaderTerm
+	c.attachRefusedSince = 0
+	c.followedRedirect = false
+	c.leaseDuration = attached.LeaseDuration
+	c.heartbeatInterval = max(min(attached.HeartbeatInterval, attached.LeaseDuration/3), time.Millisecond)
+	c.nextHeartbeatAt = m.now.Add(c.heartbeatInterval)
 
 	keep := make(map[Fence]bool, len(attached.LeasesToKeep))
 	for _, f := range attached.LeasesToKeep {
@@ -231,11 +232,11 @@ func (m *Machine) handleAttached(attached *AttachResponse) {
 	}
 }
 
-// nextConnectionDeadline returns the next time at which enforceConnectionDeadlines or maybeSendHeartbeat has work to do. One of
-// these methods must act at that time. Otherwise the machine would be woken in a busy loop.
+// nextConnectionDeadline returns the next time at which enforceConnectionDeadlines or maybeSendHeartbeat has work to
+// do. One of these methods must act at that time. Otherwise the machine would be woken in a busy loop.
 func (m *Machine) nextConnectionDeadline() Time {
-	if l := &m.conn; l.phase == connAttached {
-		return min(l.coordinatorSilenceDeadline(), l.nextHeartbeatAt)
+	if c := &m.conn; c.phase == connAttached {
+		return min(c.coordinatorSilenceDeadline(), c.nextHeartbeatAt)
 	}
 	return m.conn.phaseDeadline
 }

@@ -90,9 +90,9 @@ func (m *Machine) hasDrained() bool {
 		return true
 	}
 
-	l := &m.conn
-	hasNoCoordinator := l.phase < connAttaching
-	isDrainAcknowledged := l.phase == connAttached && l.lastAckedHeartbeatSeq >= d.heartbeatAfterLastGrant
+	c := &m.conn
+	hasNoCoordinator := c.phase < connAttaching
+	isDrainAcknowledged := c.phase == connAttached && c.lastAckedHeartbeatSeq >= d.heartbeatAfterLastGrant
 	holdsNothing := len(m.leases.byFence) == 0 && !m.hasLocalOutputs
 	return holdsNothing && (hasNoCoordinator || isDrainAcknowledged)
 }

@@ -5,16 +5,16 @@ import "time"
 // Event is an input of Step. It is one of the types below, passed by value.
 type Event interface{ isEvent() }
 
-// ConnectionOpened reports that the link requested by OpenConnection is open. Nothing has been sent on it yet.
+// ConnectionOpened reports that the connection requested by OpenConnection is open. Nothing has been sent on it yet.
 type ConnectionOpened struct{ Session Number }
 
-// ConnectionBroken reports that a link failed to open, or broke.
+// ConnectionBroken reports that a connection failed to open, or broke.
 type ConnectionBroken struct {
 	Session Number
 	Reason  BreakReason
 }
 
-// BreakReason is the reason why a link broke. It decides whether and when the worker reconnects.
+// BreakReason is the reason why a connection broke. It decides whether and when the worker reconnects.
 type BreakReason uint8
 
 const (
@@ -92,11 +92,11 @@ func (Ticked) isEvent()              {}
 // The shell executes the orders in the sequence in which Step returns them.
 type Order interface{ isOrder() }
 
-// OpenConnection opens a new link. It closes any earlier link, and drops that link's unsent and unread
+// OpenConnection opens a new connection. It closes any earlier one, and drops that connection's unsent and unread
 // messages. The shell responds with ConnectionOpened or ConnectionBroken for the same number.
 type OpenConnection struct{ Session Number }
 
-// SendRequest sends a message. The shell should merge messages that queue up during a write.
+// SendRequest sends a request to the coordinator. The shell should merge requests that queue up during a write.
 type SendRequest struct {
 	Session Number
 	Request WorkerRequest
@@ -125,10 +125,11 @@ type KillLease struct {
 // DiscardOutput deletes the output, if any, of an outcome that the coordinator refused.
 type DiscardOutput struct{ Outcome Outcome }
 
-// ExitAfterDrain closes the link and ends the worker, after a drain.
+// ExitAfterDrain closes the connection and ends the worker, after a drain.
 type ExitAfterDrain struct{ Reason ExitReason }
 
-// ExitAfterAttachRefused closes the link, stops the running leases and ends the worker, because the coordinator refuses it.
+// ExitAfterAttachRefused closes the connection, stops the running leases and ends the worker, because the coordinator
+// refuses it.
 type ExitAfterAttachRefused struct{}
 
 // ScheduleWake sets the timer for the next Ticked. It replaces the previous ScheduleWake.

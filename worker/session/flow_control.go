@@ -19,7 +19,8 @@ type flowControl struct {
 	prefetchDepth      int           // leases to prefetch; 0 before the first measurement
 	roundTripTime      time.Duration // smoothed; 0 before the first measurement
 	endedLeaseCount    uint64        // since the worker started
-	// sawLeaseWorthPrefetching means that a lease has ended since the last heartbeat, and that it was short enough to prefetch.
+	// sawLeaseWorthPrefetching means that a lease has ended since the last heartbeat, and that it was short enough to
+	// prefetch.
 	sawLeaseWorthPrefetching bool
 	sawIdleSlot              bool // a slot was idle since the last measurement
 }
@@ -64,7 +65,7 @@ func (m *Machine) topUpLeaseCredit() {
 
 	flow := &m.flowControl
 	wanted := m.config.Slots + flow.prefetchDepth
-	held := len(m.leases.waitingForSlot) + m.leases.runningCount - m.leases.slotSharingLeaseCount // slot sharers cost no credit
+	held := len(m.leases.waitingForSlot) + m.leases.runningCount - m.leases.slotSharingLeaseCount // shared slots cost no credit
 	if credit := wanted - held - flow.unspentLeaseCredit; credit > 0 {
 		m.pendingRequest.LeaseCredit = credit
 		m.pendingRequest.MaxPrefetchDuration = flow.maxPrefetchDuration()

@@ -16,30 +16,30 @@ type inflightHeartbeat struct {
 // the first round-trip time. Real heartbeats are numbered from 1.
 const attachSequence = 0
 
-// progressHeartbeatDelay is the delay between a UrgentProgressMade event and the heartbeat that reports the progress. The
-// delay limits the rate of such heartbeats.
+// progressHeartbeatDelay is the delay between an UrgentProgressMade event and the heartbeat that reports the progress.
+// The delay limits the rate of such heartbeats.
 const progressHeartbeatDelay = 50 * time.Millisecond
 
 // maybeSendHeartbeat sends a heartbeat when one is due. While short leases run, it sends extra heartbeats to measure
 // the round trip.
 func (m *Machine) maybeSendHeartbeat() {
-	l := &m.conn
-	if l.phase != connAttached {
+	c := &m.conn
+	if c.phase != connAttached {
 		return
 	}
-	isDue := m.now >= l.nextHeartbeatAt
-	needsMeasurement := m.flowControl.sawLeaseWorthPrefetching && len(l.inflightHeartbeats) == 0
+	isDue := m.now >= c.nextHeartbeatAt
+	needsMeasurement := m.flowControl.sawLeaseWorthPrefetching && len(c.inflightHeartbeats) == 0
 	if !isDue && !needsMeasurement {
 		return
 	}
 
 	if isDue {
-		l.nextHeartbeatAt = m.now.Add(l.heartbeatInterval)
+		c.nextHeartbeatAt = m.now.Add(c.heartbeatInterval)
 	}
-	l.lastSentHeartbeatSeq++
-	m.trackHeartbeat(l.lastSentHeartbeatSeq)
+	c.lastSentHeartbeatSeq++
+	m.trackHeartbeat(c.lastSentHeartbeatSeq)
 	m.flowControl.sawLeaseWorthPrefetching = false
-	m.emitOrder(SendHeartbeat{Session: l.sessionNumber, Sequence: l.lastSentHeartbeatSeq, IncludeProgress: isDue})
+	m.emitOrder(SendHeartbeat{Session: c.sessionNumber, Sequence: c.lastSentHeartbeatSeq, IncludeProgress: isDue})
 }
 
 // trackHeartbeat records that a heartbeat is being sent now.
@@ -50,21 +50,21 @@ func (m *Machine) trackHeartbeat(sequence uint64) {
 
 // handleHeartbeatAck removes all heartbeats up to a sequence number, and measures their round trips.
 func (m *Machine) handleHeartbeatAck(sequence uint64) {
-	l := &m.conn
+	c := &m.conn
 	acked := 0
-	for _, heartbeat := range l.inflightHeartbeats {
+	for _, heartbeat := range c.inflightHeartbeats {
 		if heartbeat.sequence > sequence {
 			break
 		}
 		acked++
-		l.lastAckedHeartbeatSeq = heartbeat.sequence
+		c.lastAckedHeartbeatSeq = heartbeat.sequence
 
 		leasesEnded := m.flowControl.endedLeaseCount - heartbeat.endedLeasesAtSend
 		m.flowControl.updatePrefetchDepth(m.now.Sub(heartbeat.sentAt), leasesEnded, m.config.Slots)
-		// An attach alone doesn't reset the backoff, because a link may break right after every attach.
+		// An attach alone doesn't reset the backoff, because a connection may break right after every attach.
 		if heartbeat.sequence != attachSequence {
-			l.consecutiveFailures = 0
+			c.consecutiveFailures = 0
 		}
 	}
-	l.inflightHeartbeats = append(l.inflightHeartbeats[:0], l.inflightHeartbeats[acked:]...)
+	c.inflightHeartbeats = append(c.inflightHeartbeats[:0], c.inflightHeartbeats[acked:]...)
 }

@@ -10,14 +10,14 @@ import (
 // reports LeaseFinished, and then remains as an outcome until the coordinator acknowledges it. A lease that is revoked
 // or drained before it starts is returned, which means that its outcome has no result.
 //
-// A slot sharer is a lease that runs in another lease's process. It needs neither a slot nor credit, so it never waits.
+// A slot-sharing lease runs in another lease's process. It needs neither a slot nor credit, so it never waits.
 
 // leaseTable holds the waiting leases, the running leases and the unacknowledged outcomes.
 type leaseTable struct {
 	byFence               map[Fence]*leaseEntry
 	waitingForSlot        []*leaseEntry // in grant order
 	runningCount          int
-	slotSharingLeaseCount int // how many of the running leases are slot sharers
+	slotSharingLeaseCount int // how many of the running leases share a slot
 	slotsInUse            int
 	unackedOutcomeCount   int
 	unackedOutcomeBytes   int64 // the sum of the outcomes' memoryBytes

@@ -16,7 +16,7 @@ type Machine struct {
 	idleSince       Time
 	hasLocalOutputs bool // the worker keeps outputs for other workers
 
-	pendingRequest  WorkerRequest // the message that the current Step sends to the coordinator
+	pendingRequest  WorkerRequest // the request that the current Step sends to the coordinator
 	pendingOrders   []Order
 	scheduledWakeAt Time // the time in the last ScheduleWake
 	isWakeScheduled bool // the last ScheduleWake has not fired yet
@@ -137,7 +137,7 @@ func (m *Machine) emitOrder(order Order) {
 // initialOrderCapacity is enough for the orders of most steps.
 const initialOrderCapacity = 3
 
-// flushPendingRequest sends this step's message, unless it is empty.
+// flushPendingRequest sends this step's request, unless it is empty.
 func (m *Machine) flushPendingRequest() {
 	if !m.pendingRequest.isEmpty() {
 		m.emitOrder(SendRequest{Session: m.conn.sessionNumber, Request: m.pendingRequest})

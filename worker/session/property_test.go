@@ -62,7 +62,7 @@ func (w *machineModel) applyOrder(e Order) {
 		w.checkSentMessage(e)
 	case SendHeartbeat:
 		if !w.isAttached || e.Session != w.sessionNumber {
-			w.t.Fatalf("heartbeat on a link that is not attached: %+v", e)
+			w.t.Fatalf("heartbeat on a connection that is not attached: %+v", e)
 		}
 	case StartLease:
 		f := e.Lease.Fence
@@ -89,7 +89,7 @@ func (w *machineModel) checkSentMessage(e SendRequest) {
 	attach := e.Request.Attach
 	early := attach == nil && (e.Request.LeaseCredit > 0 || len(e.Request.Outcomes) > 0)
 	if e.Session != w.sessionNumber || !w.isConnectionOpen || !w.isAttached && early {
-		w.t.Fatalf("sent to a link that does not listen: %+v", e)
+		w.t.Fatalf("sent to a connection that does not listen: %+v", e)
 	}
 	w.unspentCredit += e.Request.LeaseCredit
 	if attach != nil {

@@ -120,7 +120,7 @@ func parseResponse(t *testing.T, words []string) CoordinatorResponse {
 			term = uint64(parseInt(t, value))
 		case "attached":
 			r.Attached = &AttachResponse{LeaderTerm: term, LeaseDuration: 10 * time.Second, HeartbeatInterval: time.Second, LeasesToKeep: fences(value)}
-		case "grant": // each grant has the form lease*slots; a slot sharer has 0 slots
+		case "grant": // each grant has the form lease*slots; a slot-sharing lease has 0 slots
 			r.Grants = parseList(value, func(s string) Lease {
 				fence, slots, _ := strings.Cut(s, "*")
 				return Lease{Fence: parseFence(t, fence), Slots: int(parseInt(t, slots)), SharesSlot: slots == "0"}

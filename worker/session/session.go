@@ -4,7 +4,7 @@
 // handles their timeouts and the wire format. Batches pass through the machine as opaque payloads.
 //
 // All leases of a session are renewed together. The coordinator counts as alive while its bytes arrive.
-// If it falls silent, the worker drops the link well before the leases expire, and reports nothing until
+// If it falls silent, the worker drops the connection well before the leases expire, and reports nothing until
 // a coordinator has answered a new attach. Meanwhile the leases keep running, and their outcomes are
 // kept. The ledger decides whether those outcomes still count.
 //
@@ -36,10 +36,10 @@ const (
 	maxUnackedOutcomeBytes = 64 << 20
 	// minReconnectBackoff and maxReconnectBackoff are the initial and the maximum reconnect backoff.
 	minReconnectBackoff, maxReconnectBackoff = 100 * time.Millisecond, time.Second
-	// attachTimeout is how long a link may take from OpenConnection to the response to its attach.
+	// attachTimeout is how long a connection may take from OpenConnection to the response to its attach.
 	attachTimeout = 5 * time.Second
 	// maxMissedHeartbeats is how many heartbeat intervals the coordinator may be silent before the worker drops the
-	// link.
+	// connection.
 	maxMissedHeartbeats = 4
 )
 

@@ -84,7 +84,7 @@ type WorkerRequest struct {
 	// LeaseCredit is the number of additional leases that the coordinator may grant.
 	LeaseCredit int
 	// MaxPrefetchDuration limits prefetching: the coordinator may grant a lease in advance only if it expects the lease
-	// to take at most this long. With 0, no lease is prefetched. It is set together with Credit.
+	// to take at most this long. With 0, no lease is prefetched. It is set together with LeaseCredit.
 	MaxPrefetchDuration time.Duration
 	// Outcomes are the outcomes not yet sent in this session.
 	Outcomes []Outcome

@@ -31,7 +31,6 @@ func (d memberlistDelegate) LocalState(bool) []byte { return nil }
 
 func (d memberlistDelegate) MergeRemoteState([]byte, bool) {}
 
-// signalWithoutBlocking signals a channel without blocking.
 func signalWithoutBlocking(c chan struct{}) {
 	select {
 	case c <- struct{}{}:

@@ -54,7 +54,7 @@ type Member struct {
 	Role Role
 	// LeaderTerm is the term in which a coordinator is the leader, or 0 if it isn't.
 	LeaderTerm uint64
-	// LeaderLogName names the log that a coordinator leads. It is zero if Term is 0.
+	// LeaderLogName names the log that a coordinator leads. It is zero if LeaderTerm is 0.
 	LeaderLogName LogName
 	// GRPCAddresses are the "host:port" addresses of a coordinator's gRPC server, best first.
 	GRPCAddresses []string

@@ -39,7 +39,7 @@ func TestMetadata_RejectsOversizedEncoding(t *testing.T) {
 		t.Errorf("got %v, want an error with the zone's size and the limit", err)
 	}
 	if _, err := encodeMetadata(Member{Role: Worker, GRPCAddresses: makeAddresses(MaxGRPCAddresses), Zone: strings.Repeat("z", 63)}); err != nil {
-		t.Errorf("MaxAddresses addresses and a long zone don't fit: %v", err)
+		t.Errorf("MaxGRPCAddresses addresses and a long zone don't fit: %v", err)
 	}
 }
 

@@ -84,7 +84,7 @@ type incomingConn struct {
 	net.Conn
 	largeStreamLimiter *connlimit.Pool
 	bytesRead          int
-	releaseLimitFuncs  []func() // each removes the connection from one pool
+	releaseLimitFuncs  []func() // each removes the connection from one limiter
 }
 
 // Read enforces the size limits.

@@ -19,8 +19,8 @@ type Bans struct {
 	openConns   map[*bannableConn]bool
 }
 
-// SetBannedNames replaces the banned names, which must be sorted. It closes the connections of banned peers, and returns how
-// many connections it closed.
+// SetBannedNames replaces the banned names, which must be sorted. It closes the connections of banned peers, and
+// returns how many connections it closed.
 func (b *Bans) SetBannedNames(names []string) (closed int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

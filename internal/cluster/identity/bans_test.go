@@ -54,8 +54,8 @@ func TestBans_ClientGetsReasonAfterConnectionCloses(t *testing.T) {
 			creds := handshakeHook{r.ServerCredentials(), func(c net.Conn) {
 				if moment == "after the handshake" {
 					r.Bans().SetBannedNames([]string{"anna"})
-					// Set closes the connection too, but in the background. Close it here, so that it is closed
-					// before gRPC starts to use it.
+					// SetBannedNames closes the connection too, but in the background. Close it here, so that it is
+					// closed before gRPC starts to use it.
 					c.Close()
 				}
 			}}

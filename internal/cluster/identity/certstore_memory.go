@@ -33,7 +33,7 @@ type inMemoryCertFiles struct {
 	onRenewal    func(CredentialFiles)
 }
 
-// NewInMemoryCertStore returns a CertStore that keeps its files in memory, and a Reloader for its certificate. The
+// NewInMemoryCertStore returns a CertStore that keeps its files in memory, and a CertReloader for its certificate. The
 // optional callback onRenewal receives the new files after each renewal.
 func NewInMemoryCertStore(files CredentialFiles, onRenewal func(CredentialFiles)) (*CertStore, *CertReloader, error) {
 	s := &CertStore{}

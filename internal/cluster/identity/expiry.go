@@ -7,9 +7,9 @@ import (
 )
 
 const (
-	// ExpiryWarningPeriod is how long before a certificate's expiry the Reloader starts to log warnings.
+	// ExpiryWarningPeriod is how long before a certificate's expiry the CertReloader starts to log warnings.
 	ExpiryWarningPeriod = 24 * time.Hour
-	// expiryCheckInterval is how often the Reloader checks its certificate's expiry and repeats the warning.
+	// expiryCheckInterval is how often the CertReloader checks its certificate's expiry and repeats the warning.
 	expiryCheckInterval = time.Hour
 )
 

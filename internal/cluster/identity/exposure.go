@@ -44,8 +44,8 @@ func CheckListenSecurity(role Role, hasTLS, hasGossipKey, insecure bool, address
 		risks, strings.Join(remedies, " and "), loopbackAction)
 }
 
-// InsecureListenWarning describes what an attacker could do at the first address that isn't loopback. It returns "" if all
-// addresses are loopback, or if both TLS and a gossip key are in use.
+// InsecureListenWarning describes what an attacker could do at the first address that isn't loopback. It returns "" if
+// all addresses are loopback, or if both TLS and a gossip key are in use.
 func InsecureListenWarning(role Role, hasTLS, hasGossipKey bool, addresses ...string) string {
 	firstExposed := slices.IndexFunc(addresses, func(listen string) bool { return !isLoopbackHost(hostFromAddress(listen)) })
 	isProtected := hasTLS && hasGossipKey

@@ -409,6 +409,6 @@ func TestCertReloader_RejectsCertificateSignedByWorker(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := OpenCertReloader(f); err == nil {
-		t.Error("Open accepted a certificate that a worker signed")
+		t.Error("OpenCertReloader accepted a certificate that a worker signed")
 	}
 }

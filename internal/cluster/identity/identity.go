@@ -63,9 +63,9 @@ func RequireRole(ctx context.Context, roles ...Role) error {
 		p.Name, p.DescribeRoles(), mtls.JoinRoles(roles, " or "))
 }
 
-// RequireNameMatchesCert checks that the peer of a gRPC call may use a name. A peer that joined with a token must use the
-// name in its certificate. This ensures that banning the name that an operator sees does ban the peer. The error
-// is an *api.Error with the code Forbidden.
+// RequireNameMatchesCert checks that the peer of a gRPC call may use a name. A peer that joined with a token must use
+// the name in its certificate. This ensures that banning the name that an operator sees does ban the peer. The error is
+// an *api.Error with the code Forbidden.
 func RequireNameMatchesCert(ctx context.Context, name string) error {
 	if p, _ := PeerFromContext(ctx); p.Token != "" && p.Name != name {
 		return rpc.Errorf(api.Forbidden, "the certificate issued for the token %s has the name %s, not %q", p.Token, p.Name, name)

@@ -117,7 +117,7 @@ func TestListenSecurity_RejectsUnsecuredPublicAddresses(t *testing.T) {
 		err := CheckListenSecurity(Coordinator, c.tls, c.key, c.insecure, c.listen)
 		if open := InsecureListenWarning(Coordinator, c.tls, c.key, c.listen); err != nil && c.listen != "7" && !strings.HasPrefix(err.Error(), open+": ") ||
 			err == nil && (open != "") != c.insecure {
-			t.Errorf("on %s, Exposure returns %q, which disagrees with CheckExposure", c.listen, open)
+			t.Errorf("on %s, InsecureListenWarning returns %q, which disagrees with CheckListenSecurity", c.listen, open)
 		}
 		if c.want == nil && err != nil {
 			t.Errorf("%s was rejected: %v", c.listen, err)

@@ -13,8 +13,8 @@ import (
 // certificate, and that name can have any length.
 const maxRejectionReasonBytes = 500
 
-// rejectedHandshakeLogKey returns the key by which the logging of rejections is rate-limited: the host and the reason. The
-// limit is needed because a process with a wrong certificate retries every second.
+// rejectedHandshakeLogKey returns the key by which the logging of rejections is rate-limited: the host and the reason.
+// The limit is needed because a process with a wrong certificate retries every second.
 func rejectedHandshakeLogKey(from net.Addr, err error) string {
 	return hostFromAddress(formatAddr(from)) + " " + errorTextWithoutPortOrTime(err)
 }

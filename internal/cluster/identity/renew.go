@@ -16,7 +16,7 @@ import (
 )
 
 // This file renews a certificate in place, on a machine that has the CA's key. The certificate keeps its key, so only
-// one file changes, and a Reloader never sees a key and a certificate that don't match.
+// one file changes, and a CertReloader never sees a key and a certificate that don't match.
 
 // RenewWithCAKeyIfDue renews the certificate in f.Cert once two thirds of its lifetime have passed, even if it has
 // already expired. The new certificate has the same key, and a lifetime of the same length. caKeyFile holds the key of

@@ -180,7 +180,8 @@ func (t *Token) trustsIssuerOf(c *x509.Certificate) bool {
 	})
 }
 
-// isSupersededByCert reports whether the certificate c comes from the token's cluster and is at least as new as the token.
+// isSupersededByCert reports whether the certificate c comes from the token's cluster and is at least as new as the
+// token.
 func (t *Token) isSupersededByCert(c *x509.Certificate) bool {
 	return t.trustsIssuerOf(c) && !c.NotBefore.Before(t.cert.Leaf.NotBefore)
 }

@@ -27,7 +27,7 @@ func TestToken_RejectsMalformedText(t *testing.T) {
 	}
 	for n := range len(text) {
 		if _, err := ParseToken(text[:n]); err == nil {
-			t.Errorf("ReadToken accepted the first %d of %d bytes", n, len(text))
+			t.Errorf("ParseToken accepted the first %d of %d bytes", n, len(text))
 		}
 	}
 	got, err := ParseToken(text)
@@ -113,7 +113,7 @@ func FuzzReadToken(f *testing.F) {
 	f.Fuzz(func(t *testing.T, der []byte) {
 		read, err := ParseToken(TokenPrefix + base64.RawURLEncoding.EncodeToString(der))
 		if err == nil && (!read.trustsIssuerOf(read.cert.Leaf) || len(read.caCertsPEM()) == 0) {
-			t.Errorf("ReadToken accepted the token %s, which none of its CAs signed", read.Name())
+			t.Errorf("ParseToken accepted the token %s, which none of its CAs signed", read.Name())
 		}
 	})
 }

@@ -94,7 +94,8 @@ func (w *Writer) Append(lease *workpb.LeaseProof, stage string, batch uint64, at
 	}
 }
 
-// AppendForOtherWorker logs an entry on behalf of another worker. It works only if the store accepts writes without a lease.
+// AppendForOtherWorker logs an entry on behalf of another worker. It works only if the store accepts writes without a
+// lease.
 func (w *Writer) AppendForOtherWorker(job uint64, e *pb.LogEntry) {
 	w.appendEntry(&workpb.LeaseProof{Range: &pb.Range{Job: job}}, proto.CloneOf(e), []byte(e.GetText()))
 }

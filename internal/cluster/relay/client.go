@@ -41,8 +41,8 @@ func Connect(ctx context.Context, coordinator grpc.ClientConnInterface, lease *w
 	return &relayedConn{PipeReader: incomingReader, PipeWriter: outgoingWriter, cancelCall: cancel}, nil
 }
 
-// openRelayAndAwaitPeer starts a Relay call and presents the lease. It then waits for the server's first message, which is
-// empty and signals that the other side has connected.
+// openRelayAndAwaitPeer starts a Relay call and presents the lease. It then waits for the server's first message, which
+// is empty and signals that the other side has connected.
 func openRelayAndAwaitPeer(
 	ctx context.Context, coordinator grpc.ClientConnInterface, lease *workpb.LeaseProof,
 ) (workpb.RelayService_RelayClient, error) {

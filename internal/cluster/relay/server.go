@@ -38,17 +38,17 @@ var (
 // Server pairs the calls of drivers and executors. The zero value is ready, and safe for concurrent use.
 type Server struct {
 	mu               sync.Mutex
-	endpointsByJobID map[uint64]*jobEndpoints // the jobs that have calls
+	endpointsByJobID map[uint64]*jobEndpoints // only the jobs that have open endpoints
 }
 
-// jobEndpoints has the calls of one job. Server.mu guards it.
+// jobEndpoints holds the endpoints of one job. Server.mu guards it.
 type jobEndpoints struct {
 	openEndpoints    map[*relayEndpoint]bool
 	waitingDriver    *relayEndpoint      // the driver's call that waits for an executor; may be nil
 	waitingExecutors chan *relayEndpoint // unbuffered, so it never holds a call that has ended
 }
 
-// relayEndpoint is one end of a connection.
+// relayEndpoint is one worker's Relay call, which forms one end of a relayed connection.
 type relayEndpoint struct {
 	driverWorkerName string // the worker's name if the caller is a driver; empty for an executor
 	ctx              context.Context
@@ -57,44 +57,44 @@ type relayEndpoint struct {
 	receivedData     chan []byte         // the data that this call's worker sends; closed after its last message
 }
 
-func (c *relayEndpoint) isDriver() bool { return c.driverWorkerName != "" }
+func (e *relayEndpoint) isDriver() bool { return e.driverWorkerName != "" }
 
 // Serve pairs a call with a call from the other side, and copies bytes until either call or ctx ends. The caller
 // must already have read and checked the proof. The gRPC handler must return as soon as Serve returns.
 func (s *Server) Serve(ctx context.Context, proof *workpb.LeaseProof, stream workpb.RelayService_RelayServer) error {
-	c := &relayEndpoint{pairedDriver: make(chan *relayEndpoint, 1), receivedData: make(chan []byte)}
-	c.ctx, c.cancel = context.WithCancelCause(ctx)
-	defer c.cancel(nil)
+	e := &relayEndpoint{pairedDriver: make(chan *relayEndpoint, 1), receivedData: make(chan []byte)}
+	e.ctx, e.cancel = context.WithCancelCause(ctx)
+	defer e.cancel(nil)
 	if proof.GetKind() != pb.LeaseKind_LEASE_KIND_EXECUTE {
-		c.driverWorkerName = proof.GetWorker()
+		e.driverWorkerName = proof.GetWorker()
 	}
 
 	jobID := proof.GetRange().GetJob()
-	j := s.registerEndpoint(jobID, c)
-	defer s.unregisterEndpoint(jobID, c)
-	peer := s.awaitPeerEndpoint(j, c)
+	j := s.registerEndpoint(jobID, e)
+	defer s.unregisterEndpoint(jobID, e)
+	peer := s.awaitPeerEndpoint(j, e)
 	if peer == nil {
-		return context.Cause(c.ctx)
+		return context.Cause(e.ctx)
 	}
 
 	// Both goroutines may block if the worker is frozen. They are unblocked when the gRPC handler returns.
 	sent := make(chan error, 1)
-	go func() { sent <- c.sendToWorker(stream, peer.receivedData) }()
-	go c.receiveFromWorker(stream)
+	go func() { sent <- e.sendToWorker(stream, peer.receivedData) }()
+	go e.receiveFromWorker(stream)
 	select {
 	case err := <-sent:
 		return err
-	case <-c.ctx.Done():
-		return context.Cause(c.ctx)
+	case <-e.ctx.Done():
+		return context.Cause(e.ctx)
 	case <-peer.ctx.Done():
 		return errPeerLost
 	}
 }
 
-// registerEndpoint registers a call. A new call from a driver replaces any driver's call that still waits for an executor.
-// If the driver has moved to another worker, registerEndpoint also ends the old driver's connections, so that the executors
-// reconnect.
-func (s *Server) registerEndpoint(jobID uint64, c *relayEndpoint) *jobEndpoints {
+// registerEndpoint adds a call to its job. A new call from a driver replaces any driver's call that still waits for an
+// executor. If the driver has moved to another worker, registerEndpoint also ends the old driver's connections, so that
+// the executors reconnect.
+func (s *Server) registerEndpoint(jobID uint64, e *relayEndpoint) *jobEndpoints {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -107,36 +107,36 @@ func (s *Server) registerEndpoint(jobID uint64, c *relayEndpoint) *jobEndpoints 
 		s.endpointsByJobID[jobID] = j
 	}
 
-	if c.isDriver() {
+	if e.isDriver() {
 		for other := range j.openEndpoints {
-			isFromOldDriver := other.isDriver() && other.driverWorkerName != c.driverWorkerName
+			isFromOldDriver := other.isDriver() && other.driverWorkerName != e.driverWorkerName
 			if isFromOldDriver || other == j.waitingDriver {
 				other.cancel(errDriverReplaced)
 			}
 		}
-		j.waitingDriver = c
+		j.waitingDriver = e
 	}
-	j.openEndpoints[c] = true
+	j.openEndpoints[e] = true
 	return j
 }
 
-func (s *Server) unregisterEndpoint(jobID uint64, c *relayEndpoint) {
+func (s *Server) unregisterEndpoint(jobID uint64, e *relayEndpoint) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	j := s.endpointsByJobID[jobID]
-	delete(j.openEndpoints, c)
+	delete(j.openEndpoints, e)
 	if len(j.openEndpoints) == 0 {
 		delete(s.endpointsByJobID, jobID)
 	}
 }
 
 // awaitPeerEndpoint waits for a call's peer. It returns nil if the call ends first.
-func (s *Server) awaitPeerEndpoint(j *jobEndpoints, c *relayEndpoint) *relayEndpoint {
-	if !c.isDriver() {
+func (s *Server) awaitPeerEndpoint(j *jobEndpoints, e *relayEndpoint) *relayEndpoint {
+	if !e.isDriver() {
 		select {
-		case j.waitingExecutors <- c:
-			return <-c.pairedDriver
-		case <-c.ctx.Done():
+		case j.waitingExecutors <- e:
+			return <-e.pairedDriver
+		case <-e.ctx.Done():
 			return nil
 		}
 	}
@@ -144,20 +144,20 @@ func (s *Server) awaitPeerEndpoint(j *jobEndpoints, c *relayEndpoint) *relayEndp
 	var executor *relayEndpoint
 	select {
 	case executor = <-j.waitingExecutors:
-		executor.pairedDriver <- c
-	case <-c.ctx.Done():
+		executor.pairedDriver <- e
+	case <-e.ctx.Done():
 	}
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if j.waitingDriver == c {
+	if j.waitingDriver == e {
 		j.waitingDriver = nil
 	}
 	return executor
 }
 
 // sendToWorker tells the worker that it has a peer, and then sends all of the peer's data.
-func (c *relayEndpoint) sendToWorker(to workpb.RelayService_RelayServer, from <-chan []byte) error {
+func (e *relayEndpoint) sendToWorker(to workpb.RelayService_RelayServer, from <-chan []byte) error {
 	var data []byte // the first message is empty
 	for open := true; open; {
 		if err := to.Send(&workpb.RelayResponse{Data: data}); err != nil {
@@ -165,33 +165,33 @@ func (c *relayEndpoint) sendToWorker(to workpb.RelayService_RelayServer, from <-
 		}
 		select {
 		case data, open = <-from:
-		case <-c.ctx.Done():
-			return context.Cause(c.ctx)
+		case <-e.ctx.Done():
+			return context.Cause(e.ctx)
 		}
 	}
 	return nil
 }
 
 // receiveFromWorker passes the worker's messages to the peer, one at a time.
-func (c *relayEndpoint) receiveFromWorker(from workpb.RelayService_RelayServer) {
+func (e *relayEndpoint) receiveFromWorker(from workpb.RelayService_RelayServer) {
 	for {
 		request, err := from.Recv()
 		size := len(request.GetData())
 		switch {
 		case errors.Is(err, io.EOF):
-			close(c.receivedData)
+			close(e.receivedData)
 			return
 		case err != nil:
-			c.cancel(err)
+			e.cancel(err)
 			return
 		case size > maxMessageDataBytes:
-			c.cancel(rpc.Errorf(api.Invalid, "a relayed message has %d bytes, and at most %d are allowed", size, maxMessageDataBytes))
+			e.cancel(rpc.Errorf(api.Invalid, "a relayed message has %d bytes, and at most %d are allowed", size, maxMessageDataBytes))
 			return
 		}
 
 		select {
-		case c.receivedData <- request.GetData():
-		case <-c.ctx.Done():
+		case e.receivedData <- request.GetData():
+		case <-e.ctx.Done():
 			return
 		}
 	}

@@ -16,8 +16,8 @@ import (
 // implements that interface on top of the workers' disks, with the cluster's store as the fallback. The producer of an
 // output is the worker that wrote it, and the partner keeps its second copy. Both are the output's shuffle servers.
 //
-// While the attempt runs, its AttemptStore records where the output went and which workers failed. AddShuffleServersToOutcome
-// and UnreachableWorkers then report this for the coordinator.
+// While the attempt runs, its AttemptStore records where the output went and which workers failed.
+// AddShuffleServersToOutcome and UnreachableWorkers then report this for the coordinator.
 
 // AttemptStore is the store for the inputs and the output of one attempt. It reads the inputs from the workers that
 // hold them, and may keep the attempt's own output on this worker and its partner.
@@ -128,8 +128,9 @@ func (a *AttemptStore) Create(ctx context.Context, name string, content io.Reade
 	return a.Store.Create(ctx, name, fallback)
 }
 
-// writeToDiskAndPartner writes the content to this worker's disk and to the partner. If either copy can't be kept, it returns
-// a fallback reader, which yields the whole content again. It returns an error only if the content can't be read.
+// writeToDiskAndPartner writes the content to this worker's disk and to the partner. If either copy can't be kept, it
+// returns a fallback reader, which yields the whole content again. It returns an error only if the content can't be
+// read.
 func (a *AttemptStore) writeToDiskAndPartner(ctx context.Context, w *fileWriter, content io.Reader) (fallback io.Reader, _ error) {
 	ctx, abort := context.WithCancel(ctx)
 	defer abort()
@@ -166,8 +167,8 @@ func (a *AttemptStore) Delete(ctx context.Context, name string) error {
 	return a.Store.Delete(ctx, name) // delete it from the store too, in case it was moved there
 }
 
-// AddShuffleServersToOutcome records in a successful attempt's outcome which workers hold its output, and which worker it could
-// not reach.
+// AddShuffleServersToOutcome records in a successful attempt's outcome which workers hold its output, and which worker
+// it could not reach.
 func (a *AttemptStore) AddShuffleServersToOutcome(outcome *workpb.Outcome) {
 	outcome.UnreachablePartner = a.firstUnconnectableServer()
 	if a.isOutputLocal && outcome.GetOutput().GetObject() != "" {

@@ -16,12 +16,13 @@ import (
 )
 
 // Migration moves outputs from the worker's disk to the store. It has three causes: another worker can't reach this
-// one (MigrateJobOutputsToStore), the disk is full (MigrateToFreeDisk), or the worker is leaving (Drain). Each of them first stops
-// new outputs from being kept, and then calls moveToStore. A file is deleted only after its upload, so a reader that
-// no longer finds it on the worker finds it in the store.
+// one (MigrateJobOutputsToStore), the disk is full (MigrateToFreeDisk), or the worker is leaving (Drain). Each of them
+// first stops new outputs from being kept, and then calls moveToStore. A file is deleted only after its upload, so a
+// reader that no longer finds it on the worker finds it in the store.
 
-// MigrateJobOutputsToStore moves a job's outputs to the store, because another worker can't reach this worker. The job's later
-// outputs go to the store too. New outputs of other jobs also go there for a while (see localOutputCooldown).
+// MigrateJobOutputsToStore moves a job's outputs to the store, because another worker can't reach this worker. The
+// job's later outputs go to the store too. New outputs of other jobs also go there for a while (see
+// localOutputCooldown).
 func (s *Server) MigrateJobOutputsToStore(ctx context.Context, jobID uint64) {
 	s.mu.Lock()
 	s.getOrCreateJob(jobID).outputsMovedToStore = true
@@ -68,7 +69,7 @@ func (s *Server) Drain(ctx context.Context) {
 }
 
 // moveToStore uploads files to the store and deletes the local copies. It reports whether it has moved all of them.
-// Each file is still served until its upload is complete. If the link to the coordinator is given up, moveToStore
+// Each file is still served until its upload is complete. If the connection to the coordinator is given up, moveToStore
 // abandons the remaining files, because each would take another minute to fail while their job waits.
 func (s *Server) moveToStore(ctx context.Context, files []*outputFile) (movedAll bool) {
 	ctx, abandon := context.WithCancel(ctx)

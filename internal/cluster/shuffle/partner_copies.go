@@ -126,8 +126,8 @@ func (s *Server) AcceptPartnerCopies(jobID uint64) {
 	s.ensurePortOpen()
 }
 
-// StopAcceptingPartnerCopies undoes AcceptPartnerCopies, and returns the job's copies for the caller to drop. This can't wait for
-// EndJob, because by then other workers may have sent the copies of a retry.
+// StopAcceptingPartnerCopies undoes AcceptPartnerCopies, and returns the job's copies for the caller to drop. This
+// can't wait for EndJob, because by then other workers may have sent the copies of a retry.
 func (s *Server) StopAcceptingPartnerCopies(jobID uint64) (objects []string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -182,7 +182,8 @@ func (c partnerCopyService) CreateObject(stream workpb.StoreService_CreateObject
 	return stream.SendAndClose(&workpb.CreateObjectResponse{})
 }
 
-// receivePartnerCopy writes a first chunk and the rest of its stream. It keeps the file only if the stream ends cleanly.
+// receivePartnerCopy writes a first chunk and the rest of its stream. It keeps the file only if the stream ends
+// cleanly.
 func (w *fileWriter) receivePartnerCopy(chunk []byte, stream workpb.StoreService_CreateObjectServer) error {
 	for {
 		if err := w.appendChunk(chunk); err != nil {
@@ -199,8 +200,8 @@ func (w *fileWriter) receivePartnerCopy(chunk []byte, stream workpb.StoreService
 	}
 }
 
-// UploadSurvivingCopies uploads outputs whose other copy is lost, and keeps serving them. It tries until each output is in the
-// store or no longer needed, or until ctx ends.
+// UploadSurvivingCopies uploads outputs whose other copy is lost, and keeps serving them. It tries until each output is
+// in the store or no longer needed, or until ctx ends.
 func (s *Server) UploadSurvivingCopies(ctx context.Context, objects []string) {
 	for {
 		err := s.tryUploadSurvivingCopies(ctx, objects)

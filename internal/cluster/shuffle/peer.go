@@ -104,8 +104,8 @@ func (p *peerConn) close() {
 	}
 }
 
-// awaitDialAndCheckBroken reports whether the shuffle server can't be reached. If a connection attempt is in progress, it
-// waits for the result.
+// awaitDialAndCheckBroken reports whether the shuffle server can't be reached. If a connection attempt is in progress,
+// it waits for the result.
 func (p *peerConn) awaitDialAndCheckBroken(ctx context.Context) bool {
 	if !p.hasFailed.Load() {
 		p.conn.WaitForStateChange(ctx, connectivity.Connecting)
@@ -209,8 +209,8 @@ func (d *objectDownload) Read(into []byte) (int, error) {
 	return n, nil
 }
 
-// recordPeerFailure marks the shuffle server as failed if err shows that it is unreachable, so that later reads don't wait
-// for it again. It returns err.
+// recordPeerFailure marks the shuffle server as failed if err shows that it is unreachable, so that later reads don't
+// wait for it again. It returns err.
 func (d *objectDownload) recordPeerFailure(err error) error {
 	if status.Code(err) == codes.Unavailable && d.ctx.Err() == nil {
 		d.peer.hasFailed.Store(true)

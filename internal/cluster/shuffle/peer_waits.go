@@ -6,7 +6,7 @@ import (
 )
 
 // peerReadWaitTracker measures how long an attempt's reads wait for each other worker. Reads that wait at the same time
-// share that time equally. So if the reader's own link is the limit, no shuffle server stands out.
+// share that time equally. So if the reader's own network is the limit, no shuffle server stands out.
 type peerReadWaitTracker struct {
 	mu                   sync.Mutex
 	waitingReadsByWorker map[string]int // the reads that are waiting, by worker

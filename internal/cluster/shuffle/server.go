@@ -18,7 +18,8 @@ import (
 // sending it to the store and back. It then passes through these steps:
 //
 //  1. The producer, which is the worker that runs the attempt, writes the output to its own disk (AttemptStore.Create)
-//     while sending a copy to its partner (partnerCopySender). Unless both copies succeed, the output goes to the store.
+//     while sending a copy to its partner (partnerCopySender). Unless both copies succeed, the output goes to the
+//     store.
 //  2. A reader fetches the output from the producer, the partner or the store, whichever works (failoverReader).
 //  3. If one copy is lost, the other is uploaded to the store as a repair (UploadSurvivingCopies). A worker that is
 //     unreachable, out of disk space or draining migrates its outputs to the store (see migration.go).

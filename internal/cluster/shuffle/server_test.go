@@ -256,7 +256,8 @@ func TestMigrate_FreesDiskWhenSpaceIsLow(t *testing.T) {
 	s.assertHasContent(s.store)
 }
 
-// unreachableStore is a store behind a broken link. It counts the uploads that were tried until they were given up.
+// unreachableStore is a store behind a broken connection. It counts the uploads that were tried until they were given
+// up.
 type unreachableStore struct {
 	store.Store
 	abandonedUploads atomic.Int32

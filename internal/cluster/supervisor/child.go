@@ -95,8 +95,8 @@ func (c *Child) receiveOrders(orders *json.Decoder) {
 	killSelf()
 }
 
-// ReportStartupComplete tells the supervisor that the child has started successfully. If this child is replaced, the next child
-// gets the settings from the last call of ReportStartupComplete.
+// ReportStartupComplete tells the supervisor that the child has started successfully. If this child is replaced, the
+// next child gets the settings from the last call of ReportStartupComplete.
 func (c *Child) ReportStartupComplete(settings any) error {
 	encoded, err := json.Marshal(settings)
 	if err != nil {

@@ -27,7 +27,8 @@ type Config struct {
 	ChildSettings any
 	// InheritedFiles are passed to every child. They stay open when a child is replaced.
 	InheritedFiles []*os.File
-	// MaxMemoryBytes is the memory limit above which the child is killed. MemoryLimitDescription describes that limit to users.
+	// MaxMemoryBytes is the memory limit above which the child is killed. MemoryLimitDescription describes that limit
+	// to users.
 	MaxMemoryBytes         int64
 	MemoryLimitDescription string
 	// DrainRequested is closed to ask the child to exit gracefully. StopRequested is closed to ask it to exit at once.
@@ -84,8 +85,9 @@ type childReport struct {
 const minRestartInterval, maxRestartInterval = 250 * time.Millisecond, 30 * time.Second
 
 // Run starts a child, and replaces it after each crash. When a child exits cleanly, Run returns that child's exit
-// status. It returns a *Crash if the first child crashes before calling ReportStartupComplete, or if a started child crashes
-// after DrainRequested. If a later child fails to start, Run tries again, because the settings have worked before.
+// status. It returns a *Crash if the first child crashes before calling ReportStartupComplete, or if a started child
+// crashes after DrainRequested. If a later child fails to start, Run tries again, because the settings have worked
+// before.
 func Run(c Config) (status int, err error) {
 	// Stay on one thread, because Linux kills the child when the thread that started it ends.
 	runtime.LockOSThread()

@@ -44,6 +44,7 @@
 //     first finishes a commit that has begun to change a folder, and discards the staging area, which fences that
 //     worker. Then it reads the marker. The new marker means [Finish], and the old marker means [Void].
 //   - While sending to a topic or a webhook: messages can't be taken back. So the pending commit has a copy of the
-//     result, and the next planner sends the rest.
+//     result, and the next planner completes the delivery. A webhook stores no offsets, so it receives
+//     everything again.
 //   - In step 5, once the commit is done: only unused objects remain, and the next commit deletes them.
 package bookmark

@@ -69,7 +69,8 @@ func (u *uploadReceiver) storeFile(ctx context.Context, _ *jobSubscriber) error 
 		return err
 	}
 	if files == nil {
-		return rpc.Errorf(api.Conflict, "job %s waits for no files: it has them all, or has ended", u.l.idCodec.format(u.job))
+		return rpc.Errorf(api.Conflict, "job %s is not accepting uploads, because all its files have arrived or it has ended",
+			u.l.idCodec.format(u.job))
 	}
 
 	if u.programName != "" {

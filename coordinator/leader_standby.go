@@ -99,7 +99,7 @@ func (loop *eventLoop) startWatchingLeader() {
 	loop.c.routeCalls(nil, &api.Error{
 		Code:    api.NotLeader,
 		Leader:  address,
-		Message: "this coordinator stands by; the one at " + address + " leads: ask that one",
+		Message: "this coordinator is a standby; connect to the leader at " + address,
 	})
 	loop.handover.previousLeaderAddress = address
 

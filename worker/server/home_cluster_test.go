@@ -156,7 +156,7 @@ func TestHomeCluster_SurvivesWorkerRestart(t *testing.T) {
 // If a whole cluster restarts with an empty store, the joined coordinator may become the standby.
 func TestHomeCluster_AcceptsNewStoreAfterStandbyRedirect(t *testing.T) {
 	leader, standby := startFakeCoordinator(t, "127.0.0.1:0"), startFakeCoordinator(t, "127.0.0.1:0")
-	standby.refusalErr = &api.Error{Code: api.NotLeader, Leader: leader.addr, Message: "this coordinator stands by"}
+	standby.refusalErr = &api.Error{Code: api.NotLeader, Leader: leader.addr, Message: "this coordinator is a standby"}
 	startWorker(t, standby.gossip.AdvertisedAddress(), func(c *Config) { c.Home.Log = ourLog })
 	if got := awaitRequest(t, leader, matchAttach).GetExpectedLogName(); got != nil {
 		t.Errorf("the worker expects the log %x, want none", got)

@@ -10,7 +10,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A retry of dead letters reopens a job in order to process the records that it had set aside. A stage that depends
+// A retry of dead letters reopens a job in order to process the records that had failed. A stage that depends
 // only on the source keeps its finished batches, and reruns just its dead-lettered ranges. The stages after it run
 // again in full, because their input has changed. Meanwhile, Job.ProgressBeforeRetry holds a done job's earlier result,
 // to which the job returns if the retry fails.

@@ -26,7 +26,7 @@ var jobFlagsInBrief = []commonFlag{
 	{"table", "add another file as a table for the query"},
 	{"output", "write to a file (a.csv) or a folder (out/, or 'lake/*.parquet' to set its format)"},
 	{"format", "the input's format, if it is not detected"},
-	{"max-bad", "set aside up to N bad records"},
+	{"max-bad", "allow up to N bad records as dead letters"},
 	{"follow", "keep reading as the input grows"},
 	{"explain", "show the plan without running the job"},
 }
@@ -56,7 +56,7 @@ var commonFlags = map[string][]commonFlag{
 		{"csv-delimiter", "the field separator, if it is not detected"},
 		{"csv-header", "the first line is a header; =false if it is data"},
 		{"csv-null", "a value that means NULL, such as NA"},
-		{"max-bad", "set aside up to N bad records"},
+		{"max-bad", "allow up to N bad records as dead letters"},
 		jsonInBrief,
 	},
 	"millrace submit": slices.Concat([]commonFlag{
@@ -74,7 +74,7 @@ var commonFlags = map[string][]commonFlag{
 	},
 	"millrace retry": {
 		{"timeout", "time limit per invocation or call, as in 30s"},
-		{"max-bad", "set aside up to N bad records"},
+		{"max-bad", "allow up to N bad records as dead letters"},
 		{"retries", "retry a failure this many times"},
 		{"concurrency", "run this many programs or calls at once"},
 		{"rate", "start at most this many calls or invocations"},

@@ -204,7 +204,7 @@ func (f *Flags) limits() {
 }
 
 func (f *Flags) maxBad() {
-	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records or failed program invocations as dead letters instead of failing the job. Without this flag, the first bad record fails the job, but a failed invocation doesn't stop the others. With 0, the job stops at the first failure of either kind", parseValue[*pb.BadRecordLimit])
+	flag(f, "max-bad", "limits.max_bad", "N or N%", "save up to this many bad records or failed program invocations as dead letters instead of failing the job. Without this flag, the first bad record fails the job, but a failed invocation doesn't stop the others. With 0, the job stops at the first failure of either kind", parseValue[*pb.BadRecordLimit])
 }
 
 // AddSharing adds the flags that control how a job shares a cluster with other jobs, such as --priority.

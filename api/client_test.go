@@ -17,7 +17,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // fakeCoordinator is a coordinator with scripted responses.
@@ -74,7 +73,8 @@ func (f *fakeCoordinator) client(t *testing.T) *Client {
 
 // An error keeps its fields across gRPC, so no caller has to parse its text.
 func TestError_KeepsFieldsAcrossGRPC(t *testing.T) {
-	longtest.Skip(t)
+	// A retry would go to the leader that the error names, and could end with a different error.
+	ctx := WithRetryTimeout(t.Context(), 0)
 	failure := &pb.Failure{Message: "exit status 3", ExitStatus: 3, Detail: "boom"}
 	for code := range Code(len(codeInfos)) {
 		if code == NotLeader {
@@ -84,7 +84,7 @@ func TestError_KeepsFieldsAcrossGRPC(t *testing.T) {
 		f := &fakeCoordinator{submit: func(*pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
 			return nil, fmt.Errorf("wrapped: %w", sent)
 		}}
-		_, err := f.client(t).Submit(t.Context(), &pb.JobSpec{}, "")
+		_, err := f.client(t).Submit(ctx, &pb.JobSpec{}, "")
 		var got *Error
 		if !errors.As(err, &got) {
 			t.Fatalf("%s: got %T, want *Error", code, err)

@@ -20,7 +20,7 @@ var sparkScript string
 // sparkReport is the output of spark.py.
 type sparkReport struct {
 	Version string
-	Start   float64 // seconds from the start until Spark's session has its tables
+	Start   float64 `json:"Start"` // seconds from the start until Spark's session has its tables
 	Results []struct {
 		Nanos  []time.Duration // the duration of each round
 		Answer string          // the query's result, without a header

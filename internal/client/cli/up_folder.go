@@ -145,7 +145,7 @@ func (f clusterFolder) makeKeys(owner string) error {
 
 // clusterAddresses says where a cluster's coordinator runs, or ran last.
 type clusterAddresses struct {
-	Machine    string // the host name of the coordinator's machine
+	Machine    string `json:"Machine"` // the host name of the coordinator's machine
 	Local      string // the HOST:PORT for clients on the coordinator's machine
 	Advertised string // the HOST:PORT for other machines, which may share the home folder
 	GossipPort string

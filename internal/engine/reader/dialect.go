@@ -31,7 +31,7 @@ const BOM = "\xef\xbb\xbf"
 type Dialect struct {
 	Format Format
 	// MaxRecord is the maximum length of a record, in bytes. It must be positive.
-	MaxRecord int64
+	MaxRecord int64 `json:"MaxRecord"`
 
 	// Delimiter separates CSV fields: one or several bytes, or Whitespace.
 	Delimiter string
@@ -43,12 +43,12 @@ type Dialect struct {
 	// Comment is the byte that begins a CSV comment line, or 0 for none.
 	Comment byte
 	// CheckComments turns a comment line into a bad record if the line has as many fields as a record.
-	CheckComments bool
+	CheckComments bool `json:"CheckComments"`
 	// CarriageReturn means that CSV lines end in \r. Otherwise they end in \n, and any \r before the \n is
 	// ignored.
-	CarriageReturn bool
+	CarriageReturn bool `json:"CarriageReturn"`
 	// Skip is the number of preamble lines at the start of a CSV file.
-	Skip int
+	Skip int `json:"Skip"`
 	// Header means that the first CSV record after the preamble has the column names.
 	Header bool
 	// Lenient accepts unescaped quotes inside quoted CSV fields, and ignores surplus fields.
@@ -56,17 +56,18 @@ type Dialect struct {
 	// NullPadding accepts CSV records that have too few fields. The missing fields at the end are NULL.
 	NullPadding bool
 	// Nulls are the CSV values that mean NULL. An empty field always means NULL.
-	Nulls []string
+	Nulls []string `json:"Nulls"`
 	// DecimalMark and Thousands are the separators in CSV numbers. A DecimalMark of 0 means a point, and a
 	// Thousands of 0 means no separator.
-	DecimalMark, Thousands byte
+	DecimalMark byte
+	Thousands   byte `json:"Thousands"`
 
 	// Documents means that JSON values may span lines, or be the elements of an array.
 	// Such a text can't be cut into parts.
-	Documents bool
+	Documents bool `json:"Documents"`
 
 	// RecordStart matches the first line of each record in the format Lines. If it is nil, each line is a record.
-	RecordStart *regexp.Regexp
+	RecordStart *regexp.Regexp `json:"RecordStart"`
 }
 
 // Newline returns the byte that ends a line.

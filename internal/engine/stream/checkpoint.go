@@ -24,65 +24,66 @@ import (
 // names must not change.
 type progress struct {
 	// Name identifies a checkpoint uniquely.
-	Name string
+	Name string `json:"Name"`
 	// Job is the ID of the job that started building the stream's state. Plan is a digest of the steps that build
 	// the state.
-	Job, Plan string
+	Job  string `json:"Job"`
+	Plan string `json:"Plan"`
 	// Spec identifies the source, stages and sink of the job that last owned the sink.
-	Spec string `json:",omitempty"`
+	Spec string `json:"Spec,omitempty"`
 	// Window identifies the length and origin of the windows.
-	Window string `json:",omitempty"`
+	Window string `json:"Window,omitempty"`
 	// Inherited is set if this job replaces another job. It identifies the last committed offsets of the old job that this
 	// progress takes into account.
-	Inherited string `json:",omitempty"`
+	Inherited string `json:"Inherited,omitempty"`
 	// Epoch counts the epochs so far.
 	Epoch uint64
 	// Positions has the position of the next record in each fragment.
 	Positions sources.Positions
 	// Early lists the records beyond Positions whose results have already been written. Only an unordered stream
 	// writes results ahead of its positions.
-	Early []early `json:",omitempty"`
+	Early []early `json:"Early,omitempty"`
 	// Missing maps each deleted file to the Unix time at which it disappeared. Committed offsets omit it.
-	Missing map[string]int64 `json:",omitempty"`
+	Missing map[string]int64 `json:"Missing,omitempty"`
 	// Known describes the files that appear in Positions.
 	sources.Known
 	// Commits counts the sink's commits. Bookmark is the ID of the bookmark that the last commit belongs to.
-	Commits  uint64
+	Commits  uint64 `json:"Commits"`
 	Bookmark string `json:",omitempty"`
 	// HasState is true if the stream has state. Such a stream must rebuild its state after a crash, by replaying
 	// the input between the checkpoint and the sink's committed offsets.
 	HasState bool `json:",omitempty"`
 	// PerKey is true if a function has a state for each key. Changes is the latest object with changes of these
 	// states, and Watched is the time up to which keys may expire; see state_perkey.go.
-	PerKey  bool             `json:",omitempty"`
-	Changes bookmark.Changes `json:",omitzero"`
-	Watched time.Duration    `json:",omitempty"`
+	PerKey  bool             `json:"PerKey,omitempty"`
+	Changes bookmark.Changes `json:"Changes,omitzero"`
+	Watched time.Duration    `json:"Watched,omitempty"`
 	// Clock holds the watermarks of the fragments that are not idle. Committed offsets omit it.
-	Clock *clock.Clock `json:",omitempty"`
+	Clock *clock.Clock `json:"Clock,omitempty"`
 	// Tables describes the table snapshots that are stored in a checkpoint. Committed offsets omit it.
 	Tables map[string]*snapshot `json:",omitempty"`
 	// Types are the column types of the state. Only the first line of a checkpoint has them.
-	Types []string `json:",omitempty"`
+	Types []string `json:"Types,omitempty"`
 	// Grown lists the input's columns if a new schema has changed them since the plan was made. Only the first
 	// line of a checkpoint has this field.
-	Grown []*workpb.Column `json:",omitempty"`
+	Grown []*workpb.Column `json:"Grown,omitempty"`
 	// PendingRows is the number of state rows that belong to groups whose last change is not written yet. These
 	// rows come first in a checkpoint.
 	PendingRows int64 `json:",omitempty"`
 	// Ended is the boundary of the closed windows: all windows that start before this time are closed.
-	Ended clock.Micros
+	Ended clock.Micros `json:"Ended"`
 	// Since is the earliest window start that the stream computes. Earlier windows are left out.
-	Since clock.Micros
+	Since clock.Micros `json:"Since"`
 	// Over means that the input has ended, and all results are written.
-	Over bool `json:",omitempty"`
+	Over bool `json:"Over,omitempty"`
 	// Passed is true once any record has gone through the steps without an error. Failed counts the bad records
 	// until then.
-	Passed bool  `json:",omitempty"`
-	Failed int64 `json:",omitempty"`
+	Passed bool  `json:"Passed,omitempty"`
+	Failed int64 `json:"Failed,omitempty"`
 	// SoleWriter is true once the job that this job replaces has stopped writing results.
-	SoleWriter bool `json:",omitempty"`
+	SoleWriter bool `json:"SoleWriter,omitempty"`
 	// Sink holds the sink's own state. Only a webhook has such state: its alerts.
-	Sink json.RawMessage `json:",omitempty"`
+	Sink json.RawMessage `json:"Sink,omitempty"`
 }
 
 // adopt makes the driver continue after the sink's last committed offsets, which are given in data. The results up to them

@@ -20,21 +20,21 @@ type end struct {
 	Epoch uint64
 	// Positions holds the positions of the fragments that have advanced since the previous window close.
 	Positions sources.Positions
-	Ended     clock.Micros
+	Ended     clock.Micros `json:"Ended"`
 	// NewTables is true if this entry records a change of the table snapshots instead of a window close.
-	NewTables bool `json:",omitempty"`
+	NewTables bool `json:"NewTables,omitempty"`
 }
 
 // committedOffsets is the progress that a sink commits together with the results.
 type committedOffsets struct {
 	progress
 	// By is the ID of the job that wrote the results.
-	By string
+	By string `json:"By"`
 	// Ends lists all window closes since the epoch with the number After.
-	Ends  []end
-	After uint64
+	Ends  []end  `json:"Ends"`
+	After uint64 `json:"After"`
 	// Pending is true if some groups have changes that the committed results don't include yet.
-	Pending bool `json:",omitempty"`
+	Pending bool `json:"Pending,omitempty"`
 }
 
 // encodeOffsets encodes the offsets for the next commit.

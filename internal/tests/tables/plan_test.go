@@ -22,9 +22,9 @@ import (
 // shop is a user with the tables of testdata/snapshots.py.
 type shop struct {
 	*user
-	catalog   string // the address of the Iceberg catalog
-	Snapshots []string
-	Answers   [][]string // the IDs that pass each of the filters
+	catalog   string     // the address of the Iceberg catalog
+	Snapshots []string   `json:"Snapshots"`
+	Answers   [][]string `json:"Answers"` // the IDs that pass each of the filters
 }
 
 // filters are conditions on the table "facts", which has four files. Each entry says how many files the condition

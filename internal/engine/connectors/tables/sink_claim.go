@@ -11,9 +11,9 @@ import (
 // commits. The lower half is the stamp, which identifies the last commit that had a result. A stamp is either a
 // job's retry number plus 1, or a markerStamp.
 type claim struct {
-	Writer string
-	After  int64 // the epoch that this claim follows; -1 for a writer's first commit
-	Stamp  uint32
+	Writer string `json:"Writer"`
+	After  int64  `json:"After"` // the epoch that this claim follows; -1 for a writer's first commit
+	Stamp  uint32 `json:"Stamp"`
 }
 
 const stampBits = 32

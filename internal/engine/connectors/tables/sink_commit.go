@@ -40,8 +40,8 @@ type commitIntent struct {
 	Files []*workpb.OutputFile
 	// Marker is the marker file of the commit's bookmark. Ended lists the marker files that this commit
 	// supersedes.
-	Marker string
-	Ended  []string
+	Marker string   `json:"Marker"`
+	Ended  []string `json:"Ended"`
 }
 
 func (t *Table) draft() *workpb.BookmarkDraft { return t.job.GetPlan().GetBookmark() }

@@ -50,19 +50,19 @@ type Webhook struct {
 type memory struct {
 	Alerts map[string]*alert `json:",omitempty"`
 	// Sent counts the rows that a stream has sent outside of windows. The key is a hash of the row. See identify.
-	Sent map[uint32]uint64 `json:",omitempty"`
+	Sent map[uint32]uint64 `json:"Sent,omitempty"`
 }
 
 // alert is an alert that is still firing, or that has ended without the server being told yet. Checkpoints store
 // its fields by name, so don't rename them.
 type alert struct {
-	Key   json.RawMessage // the columns that identify the alert
+	Key   json.RawMessage `json:"Key"` // the columns that identify the alert
 	Row   json.RawMessage // the alert's latest row
-	Since time.Time
-	Told  time.Time // when the server last accepted a request for the alert; zero if never
-	Times int       // how many requests for the alert the server has accepted
-	Due   bool      // the alert has lasted long enough to be sent
-	Over  bool
+	Since time.Time       `json:"Since"`
+	Told  time.Time       `json:"Told"`  // when the server last accepted a request for the alert; zero if never
+	Times int             `json:"Times"` // how many requests for the alert the server has accepted
+	Due   bool            `json:"Due"`   // the alert has lasted long enough to be sent
+	Over  bool            `json:"Over"`
 }
 
 // request is the body of a request.

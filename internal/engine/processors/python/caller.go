@@ -25,9 +25,9 @@ type Conversion struct {
 	// Format is a value of --python-batches, or "records" for lists of dicts.
 	Format string
 	// Size is the number of records in each batch but the last. With 0, there is exactly one batch.
-	Size int
+	Size int `json:"Size"`
 	// DropLast omits the last batch if it has fewer than Size records.
-	DropLast bool
+	DropLast bool `json:"DropLast"`
 }
 
 // Run converts an Arrow IPC stream to a sequence of messages. Each message is a pair: a converted value, and the

@@ -43,13 +43,14 @@ type Clock struct {
 	Rotated map[string]bool `json:"-"`
 	// Highs holds the highest record time of each file, partition or pipe that is not idle. An entry is Never
 	// until the first record arrives.
-	Highs map[string]Micros
+	Highs map[string]Micros `json:"Highs"`
 	// Mark is the watermark: no more records with an earlier time are expected. It never decreases.
-	Mark Micros
+	Mark Micros `json:"Mark"`
 	// Newest is the highest time of any record, and Lag is that record's age when it was processed.
-	Newest, Lag Micros
+	Newest Micros `json:"Newest"`
+	Lag    Micros `json:"Lag"`
 	// Age is how old the newest record was when it was written to the source.
-	Age time.Duration
+	Age time.Duration `json:"Age"`
 
 	heard   Micros // the time of the source's last answer; see Update
 	moved   bool   // Newest has advanced since the last Update

@@ -31,13 +31,14 @@ type Known struct {
 // KnownFile holds the fields of a bookmarkpb.KnownFile, including the fingerprint. Path is cleared when another
 // file takes over that path.
 type KnownFile struct {
-	Path        string
-	Bytes       int64
-	Start, Ends uint64
-	Gone        bool `json:",omitempty"`
+	Path  string
+	Bytes int64  `json:"Bytes"`
+	Start uint64 `json:"Start"`
+	Ends  uint64 `json:"Ends"`
+	Gone  bool   `json:"Gone,omitempty"`
 	// Key is the key of the fragment's current file. It is set only if a file with a different key has replaced
 	// the original file.
-	Key string `json:",omitempty"`
+	Key string `json:"Key,omitempty"`
 }
 
 // key returns the key of the file that most recently held the fragment with the given ID.

@@ -38,33 +38,33 @@ type Config struct {
 	// Sandbox is Auto, On or Off. An empty string means Auto.
 	Sandbox string
 	// Env lists additional variables that programs inherit from the worker, and that jobs may set.
-	Env Names
+	Env Names `json:"Env"`
 	// Read lists additional folders, files and devices that programs may read.
-	Read []string
+	Read []string `json:"Read"`
 	// Programs lists the files and folders of the programs that the operator allows. Each of these paths that
 	// exists is readable in the sandbox.
-	Programs []string
+	Programs []string `json:"Programs"`
 	// Cache is the folder that contains each user's cache folder. If it is empty, programs have no cache.
-	Cache string
+	Cache string `json:"Cache"`
 	// Secrets are the worker's keys and other private files, which must be outside the folders that programs see.
 	Secrets []Secret
 	// TrustedUsers means that the operator trusts all users of this worker with its secrets. A visible secret then
 	// causes a warning instead of an error, as it does with Auto.
 	TrustedUsers bool
 	// Roots are the data folders.
-	Roots []string
+	Roots []string `json:"Roots"`
 	// ReadOnly lists the Roots that programs may only read.
-	ReadOnly []string
+	ReadOnly []string `json:"ReadOnly"`
 	// CheckUnwritable refuses a path that a job could change. It may be nil.
 	CheckUnwritable func(path string) error `json:"-"`
 	// Group is the path of the control group that the worker's supervisor prepared with DivideGroup. It may be
 	// empty.
-	Group string
+	Group string `json:"Group"`
 	// NoGroups runs programs without control groups, and so without limits. Preparing the groups would move the
 	// worker's process into another group, which a library must not do to its user's program.
-	NoGroups bool
+	NoGroups bool `json:"NoGroups"`
 	// Temp is the worker's folder for temporary files.
-	Temp string
+	Temp string `json:"Temp"`
 	// Logger gets a warning for each unavailable protection.
 	Logger *slog.Logger
 }
